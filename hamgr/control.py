@@ -209,7 +209,7 @@ class Timeline(Struct, frozen=True, kw_only=True):
     online: tuple[MonotonicPeriod, ...] = ()
     """The parts of `running` in which the agent was in contact with a majority of the voters."""
     shutdowns: dict[NodeName, Instant] = {}
-    """When each peer last said that it was shutting down in order."""
+    """When each peer last said that it was shutting down in order, unless it has crashed since."""
 
 
 LINKS = "links"

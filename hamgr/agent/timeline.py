@@ -66,6 +66,8 @@ class TimelineRecorder:
         """The reports last seen in each stream of heartbeats, to notice changes cheaply."""
         self._last_seen: dict[NodeName, Instant] = {}
         self._shutdowns: dict[NodeName, Instant] = {}
+        self._runs_since_shutdown: dict[NodeName, set[int]] = {}
+        """The incarnation that shut down, and those that have sent heartbeats since."""
         self._changed_at: Instant | None = None
         self._running = _Periods()
         self._online = _Periods()
@@ -79,8 +81,7 @@ class TimelineRecorder:
         changed = False
         if isinstance(event, HeartbeatReceived):
             self._last_seen[event.heartbeat.sender] = now
-            if event.heartbeat.shutting_down:
-                self._shutdowns[event.heartbeat.sender] = now
+            self._track_shutdown(now, event.heartbeat)
             changed = self._has_changed("", event.heartbeat)
         for effect in effects:
             if isinstance(effect, SendHeartbeat):
@@ -103,6 +104,20 @@ class TimelineRecorder:
             online=self._online.since(self._complete_since, self._timing().lease),
             shutdowns=dict(self._shutdowns),
         )
+
+    def _track_shutdown(self, now: Instant, heartbeat: Heartbeat) -> None:
+        """Remember an orderly shutdown until the second start after it.
+
+        That start follows a crash, whose consequences must not count as planned.
+        """
+        node = heartbeat.sender
+        if heartbeat.shutting_down:
+            self._shutdowns[node] = now
+            self._runs_since_shutdown[node] = {heartbeat.incarnation}
+        elif runs := self._runs_since_shutdown.get(node):
+            runs.add(heartbeat.incarnation)
+            if len(runs) > 2:
+                del self._shutdowns[node], self._runs_since_shutdown[node]
 
     def _has_changed(self, recipient: Hashable, heartbeat: Heartbeat) -> bool:
         stream = (heartbeat.sender, recipient, heartbeat.fragment)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from hamgr.control import OutageCause
 from hamgr.model.operation import GROWTH, RETURN_TO_ONE, Operation, OperationState
-from hamgr.model.probes import ProbeKind
+from hamgr.model.probes import ProbeKind, Target
 from hamgr.model.restarts import AGENT, OPERATION, TARGET_STEP, WEB, ZOOKEEPER
 from hamgr.model.types import SECOND, GroupName, InstanceState, MemberState, NodeName
 from hamgr.status.app_setup import is_about_files
@@ -129,7 +129,17 @@ def _reboots(inputs: StatusInputs) -> Iterator[Work]:
                 up_s = 0.0
             if up_s < SETTLE_S and ago_s - up_s < REBOOT_S:
                 remedy = f"wait if {node} is restarting, or else run `systemctl start hamgr` there"
-                yield Work(remedy=remedy, node=node, groups=groups, units=(AGENT, WEB, ZOOKEEPER))
+                if up_s:
+                    remedy = f"wait; the agent on {node} has just restarted"
+                yield Work(remedy=remedy, node=node, groups=groups, units=(AGENT, WEB))
+                # A server that has answered the new agent has started, or has never stopped.
+                if not (up_s and _has_own_server_answered(node, inputs)):
+                    yield Work(remedy=remedy, node=node, units=[ZOOKEEPER])
+
+
+def _has_own_server_answered(node: NodeName, inputs: StatusInputs) -> bool:
+    results = (inputs.probes.get(("", t.name), {}).get(node) for t in _servers_on(node, inputs))
+    return any(each is not None and each.passed_ago_s is not None for each in results)
 
 
 def _announcements(inputs: StatusInputs) -> Iterator[Work]:
@@ -279,7 +289,8 @@ def _is_interrupted(problem: Problem, work: Work, inputs: StatusInputs) -> bool:
         case Code.WEB_UNAVAILABLE:
             return is_here and WEB in work.units
         case Code.ZOOKEEPER_SERVER_STOPPED:
-            return ZOOKEEPER in work.units and _is_server_on(work.node, problem, inputs)
+            servers = _servers_on(work.node, inputs)
+            return ZOOKEEPER in work.units and problem.subject in map(subject_of, servers)
         case Code.CHECK_FAILING if not groups:  # It may test any service of its node.
             return is_here and bool(work.groups and work.units)
         case code if code in _OF_INSTANCES:
@@ -293,11 +304,11 @@ def _is_interrupted(problem: Problem, work: Work, inputs: StatusInputs) -> bool:
     return False
 
 
-def _is_server_on(node: NodeName, problem: Problem, inputs: StatusInputs) -> bool:
+def _servers_on(node: NodeName, inputs: StatusInputs) -> list[Target]:
     assert inputs.agent is not None
     targets = [each for each in inputs.expected.targets if each.kind is ProbeKind.ZOOKEEPER]
     hosts = inputs.agent.spec.servers
     if len(targets) == len(hosts):
-        return (problem.subject, node) in zip(map(subject_of, targets), hosts, strict=True)
+        return [each for each, host in zip(targets, hosts, strict=True) if host == node]
     names = (node, *inputs.agent.rings.get(node, ()))
-    return any(each.host in names and subject_of(each) == problem.subject for each in targets)
+    return [each for each in targets if each.host in names]

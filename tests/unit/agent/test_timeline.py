@@ -47,3 +47,15 @@ def test_cause_of_an_outage(
     outages = recorder.timeline(cluster.now).outages
     assert [(outage.origin, outage.cause) for outage in outages] == [("n1", cause)]
     assert ("n1" in recorder.timeline(cluster.now).shutdowns) == (cause is OutageCause.PLANNED)
+
+
+@pytest.mark.parametrize(("end", "is_orderly"), [(Cluster.stop, True), (Cluster.crash, False)])
+def test_shutdown_does_not_explain_a_later_crash(
+    end: Callable[[Cluster, str], None], is_orderly: bool
+) -> None:
+    cluster = settled(Cluster(SPEC))
+    recorder = _record(cluster, "n3", MILLISECOND)
+    for action in (Cluster.stop, Cluster.boot, end, Cluster.boot):
+        action(cluster, "n1")
+        cluster.advance(3 * SECOND)
+    assert ("n1" in recorder.timeline(cluster.now).shutdowns) == is_orderly

@@ -10,6 +10,7 @@ from hamgr.adapters import announcements
 from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.event_log import EntryKind
 from hamgr.model.operation import Checkpoint, Operation, OperationState
+from hamgr.model.probes import ProbeKind, ProbeStatus
 from hamgr.model.reasons import Code
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND, CheckState, MemberState, RequestKind
@@ -170,3 +171,20 @@ def test_configuring_does_not_explain_stray_data():
     agent = replace(agent_with(), apps={"crm": AppReport(stray_data=("/a",), needs_restart=True)})
     configuring = replace(agent, announcements=(AnnouncedWork(app="crm"),))
     assert unplanned(configuring) == {f"app_setup/crm/data/{agent.node}"}
+
+
+@pytest.mark.parametrize(
+    ("up_s", "passed_ago_s", "is_planned"),
+    [(40, None, True), (40, 20, False), (1000, 20, True)],
+    ids=["booting", "failed after the start", "shutting down"],
+)
+def test_restart_explains_only_its_own_server_until_that_answers(up_s, passed_ago_s, is_planned):
+    agent = replace(agent_with(), timeline=Timeline(now=60 * SECOND, shutdowns={"n1": 0}))
+    inputs = StatusInputs.from_agent(agent)
+    peer = replace(inputs.agents["n1"], process=replace(agent.process, started_ago_s=up_s))
+    servers = [each for each in inputs.expected.targets if each.kind is ProbeKind.ZOOKEEPER]
+    result = ProbeStatus(name=servers[0].name, passed_ago_s=passed_ago_s, failures=3)
+    inputs = replace(inputs, peers={"n1": peer}, probes={("", result.name): {"n1": result}})
+    problems = [degraded(ProblemCode.ZOOKEEPER_SERVER_STOPPED, s.endpoint, "") for s in servers]
+    found = with_planned(problems, inputs)
+    assert [each.is_planned for each in found] == [is_planned, False, False]
