@@ -18,12 +18,13 @@ from hamgr.client.journal import recent_logs
 from hamgr.control import AgentStatus, ProcessStatus, text_hash
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import ClusterStatus, RequirementState
+from hamgr.status.model import ClusterStatus, ProblemCode, RequirementState, unknown
 from hamgr.waiting import poll
 
 POLL_S = 1.0
 PENDING_S = 1.5
 RETRY_S = 0.25
+STATE_DIR = Path("/var/lib/hamgr")
 
 
 def evaluated_status(run_dir: Path) -> tuple[AgentStatus, ClusterStatus]:
@@ -63,10 +64,13 @@ def wait_until_healthy(run_dir: Path, config_file: Path, timeout_s: float) -> Cl
     """
     began = time.monotonic()
     while (waited_s := time.monotonic() - began) < timeout_s:
-        with suppress(AgentError):
+        try:
             status = _with_agent(agent.status(run_dir, peers=True))
             if not status.problems and all((each.age_s or 0) <= waited_s for each in status.met):
                 return status
+        except AgentError:
+            if retired := _retired_status(run_dir):
+                return retired
         time.sleep(RETRY_S)
     return read_status(run_dir, config_file)
 
@@ -119,7 +123,22 @@ def _file_notes(process: ProcessStatus) -> Iterator[str]:
         yield f"{process.config} differs from the applied configuration (see `hamgr config diff`)"
 
 
+def _retired_status(run_dir: Path) -> ClusterStatus | None:
+    """Return the status of a retired node (rule 28.5), which has no ZooKeeper to ask, or None."""
+    from hamgr.adapters.recovery_state import GUIDE, RETIRED_FILE
+
+    # An agent with another run directory has another state directory too.
+    if run_dir != RUN_DIR or not os.access(STATE_DIR / RETIRED_FILE, os.F_OK):
+        return None
+    text = "this node is retired, because another has continued without it after `hamgr recover`"
+    remedy = f"run `hamgr status` on the surviving node; to use this machine again, see {GUIDE}"
+    problem = replace(unknown(ProblemCode.AGENT_UNAVAILABLE, "", text), remedy=remedy)
+    return replace(build_status(StatusInputs(agent_error=text)), problems=(problem,))
+
+
 def _without_agent(error: Exception, run_dir: Path, config_file: Path) -> ClusterStatus:
+    if retired := _retired_status(run_dir):
+        return retired
     from hamgr.client.fallback import fallback_inputs
 
     inputs = replace(

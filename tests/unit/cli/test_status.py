@@ -63,6 +63,19 @@ def test_health_is_unknown_without_agent_and_configuration(tmp_path: Path) -> No
     assert "cannot query ZooKeeper" in result.output
 
 
+@pytest.mark.parametrize("options", [[], ["--json"], ["--verbose"], ["--wait"]])
+def test_retired_node_says_so_without_waiting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str]
+) -> None:
+    (tmp_path / "retired").write_text("n2\n")
+    monkeypatch.setattr("hamgr.client.status.RUN_DIR", tmp_path)
+    monkeypatch.setattr("hamgr.client.status.STATE_DIR", tmp_path)
+    monkeypatch.delattr("hamgr.client.fallback.fallback_inputs")
+    result = CliRunner().invoke(command, ["--run-dir", str(tmp_path), *options])
+    assert result.exit_code == 3, result.output
+    assert "recover-last-node.md" in result.output
+
+
 def test_dead_agent_is_distinguished_from_a_missing_one(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(tmp_path / client.SOCKET))
