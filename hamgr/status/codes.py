@@ -148,7 +148,9 @@ DESCRIPTIONS = {
     ProblemCode.ZOOKEEPER_SERVER_STOPPED: Description(
         "Each ZooKeeper server answers and is in the quorum.",
         "start the server (`systemctl start hamgr-zookeeper`), and check that it reaches the "
-        "other servers on ports 2888 and 3888; repeat an interrupted `hamgr node` or `hamgr join`",
+        "other servers on ports 2888 and 3888; repeat an interrupted `hamgr node` or `hamgr join`; "
+        "if `journalctl -u hamgr-zookeeper` shows damaged data, see "
+        "docs/how-to/rebuild-zookeeper.md",
         Trait.EFFECT_PREDICTED,
     ),
     ProblemCode.ZOOKEEPER_DATA_LOST: Description(
@@ -170,7 +172,8 @@ DESCRIPTIONS = {
     ),
     ProblemCode.NO_QUORUM: Description(
         "This node reaches a majority of the voters.",
-        "check this node's network, and start the missing nodes",
+        "check this node's network, and start the missing nodes; if they are lost for good, "
+        "`hamgr recover` continues on one node that has the data",
         Trait.NO_CONTACT,
     ),
     ProblemCode.ISOLATED: Description(
