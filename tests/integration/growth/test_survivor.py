@@ -1,5 +1,6 @@
 """Two of three nodes are lost, or all. One command lets users work on one machine."""
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -41,6 +42,15 @@ def await_retirement(node: Node) -> None:
     wait_for(lambda: not node.run(running).strip(), f"the stop of {node}")
 
 
+def force_database(node: Node) -> None:
+    """Follow the status's advice. Galera's members would otherwise wait for the survivor."""
+    advice = r"`(hamgr database accept-loss \S+ n\d)`"
+    [command] = wait_for(
+        lambda: re.findall(advice, node.attempt("hamgr database status").stdout), "the advice"
+    )
+    node.run(f"{command} --yes")
+
+
 def replace_machines(app: App, nodes: list[Node]) -> None:
     site = app.cluster.site
     for node in nodes:
@@ -64,6 +74,8 @@ def test_survivor_serves_excludes_the_former_nodes_and_grows_again(app: App):
     site.partition(*(node.name for node in lost))
     site.each(Node.power_on, lost)
     site.each(Node.wait_booted, lost)
+    if app.product is PRODUCTS["wordpress"]:
+        force_database(lost[0])
     wait_for(
         lambda: "another cluster" in lost[0].attempt("hamgr database status").stdout,
         "a refusal",
