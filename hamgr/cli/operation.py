@@ -29,9 +29,11 @@ from hamgr.cli.options import (
 )
 from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused
+from hamgr.control import AgentStatus
 from hamgr.model.operation import TIMEOUT_MAX_S, OperationState
 from hamgr.model.types import RequestState
 from hamgr.status.inputs import StatusInputs
+from hamgr.waiting import wait_until
 
 EXIT_HELP = "Exit status: 0 done; 1 refused, failed or cancelled; 3 result unknown."
 _EXIT_STATUSES = {
@@ -90,6 +92,9 @@ def await_earlier(procedure: Procedure, run_dir: Path) -> None:
 
     Exit if its result stays unknown.
     """
+    # After a power cut, the operation continues once the cluster has started. Wait for that, or the
+    # command would submit a second operation, which the leader refuses.
+    wait_until(lambda: tracking.knows_operations(_status(run_dir)), tracking.CONTACT_S)
     title = procedure.as_operation(TIMEOUT_MAX_S).title
     for earlier in _reports(run_dir):
         if earlier.state.is_open and earlier.title == title:
@@ -174,11 +179,15 @@ def _exit(report: OperationReport, as_json: bool) -> NoReturn:
     sys.exit(_EXIT_STATUSES.get(report.state, EXIT_REFUSED))
 
 
-def _reports(run_dir: Path) -> list[OperationReport]:
+def _status(run_dir: Path) -> AgentStatus:
     try:
-        status = agent.status(run_dir)
+        return agent.status(run_dir)
     except (AgentDown, AgentRefused) as error:
         screen.fail(f"error: {error}", EXIT_UNKNOWN)
+
+
+def _reports(run_dir: Path) -> list[OperationReport]:
+    status = _status(run_dir)
     if not tracking.has_leader(status):
         screen.echo(
             "warning: this node has no contact with a leader, and may be outdated", err=True

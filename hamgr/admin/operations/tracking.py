@@ -64,6 +64,19 @@ def has_leader(status: AgentStatus) -> bool:
     return bool(snapshot and snapshot.zookeeper and snapshot.leader and snapshot.leader.node)
 
 
+def knows_operations(status: AgentStatus) -> bool:
+    """Return whether `reports` has every operation that was open when the agent started.
+
+    An agent that has just started can name a leader before it has read the requests. It has read
+    them once it has joined, because ZooKeeper answers a session's calls in their order.
+    """
+    snapshot = status.snapshot
+    if snapshot is None or not has_leader(status):
+        return False
+    own = snapshot.members.get(snapshot.node)
+    return own is not None and own.incarnation == snapshot.incarnation
+
+
 def begin(run_dir: Path, operation: Operation, by: str = "") -> OperationReport:
     """Submit an operation. If the report is pending, only `follow` can tell what became of it."""
     request = Request(

@@ -1,6 +1,7 @@
 """The estimate of a long step's remaining time, and its display."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -9,9 +10,14 @@ from hamgr.admin.operations import tracking
 from hamgr.admin.operations.groups import StartCluster
 from hamgr.cli import operation, screen
 from hamgr.cli.operation_progress import LINES_PER_STEP, display
+from hamgr.client import agent
 from hamgr.databases.postgresql.pgbackrest.repository import percentage
+from hamgr.engine.inspect import snapshot
 from hamgr.model.operation import OperationState, StepProgress
+from hamgr.model.records import Request
+from hamgr.model.types import RequestKind
 from hamgr.progress import ProgressEstimator
+from tests.unit.engine.cluster import SPEC, Cluster, settled
 
 pytestmark = pytest.mark.quick
 
@@ -76,3 +82,17 @@ def test_command_continues_only_after_success(capsys, monkeypatch):
     with pytest.raises(SystemExit, match="1"):
         operation.complete_operation(StartCluster(), timeout=9, run_dir=Path())
     assert done.reason in capsys.readouterr().err
+
+
+def test_repeated_command_follows_an_operation_that_a_new_agent_has_yet_to_read(monkeypatch):
+    cluster = settled(Cluster(SPEC))
+    content = StartCluster().as_operation(9)
+    earlier = Request(id="1", kind=RequestKind.OPERATION, operation=content)
+    joined = replace(snapshot(cluster.engines["n1"], cluster.now), requests=(earlier,))
+    starting = replace(joined, requests=(), incarnation=joined.incarnation + 1)
+    views = iter([starting])
+    monkeypatch.setattr(agent, "status", lambda _: Mock(snapshot=next(views, joined)))
+    follow = Mock(return_value=[replace(RUNNING, state=OperationState.DONE)])
+    monkeypatch.setattr(tracking, "follow", follow)
+    operation.await_earlier(StartCluster(), Path())
+    follow.assert_called_once_with(Path(), tracking.report(earlier))
