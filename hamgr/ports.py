@@ -740,7 +740,7 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """While an adoption tries the new servers: the old installation's modules that are absent."""
     sessions_ended_for: str = ""
     """The ID of a rotation of the secrets, once no database session with a former password is left
-    on this node."""
+    on this node. With `must_end_sessions`, that is only because the server does not run."""
     must_end_sessions: bool = False
     """The database server lags or does not run, so the node will try again to end such sessions."""
     problems: tuple[Finding, ...] = ()

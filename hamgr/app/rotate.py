@@ -2,6 +2,10 @@
 
 The application is stopped on all nodes meanwhile. Changing one node at a time would not work: a
 database role has only one password, and servers with different keys reject each other's cookies.
+
+A member of the database gets the new passwords only through replication, so one that is absent
+keeps the former ones. The operation then fails, but only at its end: a refusal at the beginning
+would leave a leaked password valid on the primary for as long as any node is down.
 """
 
 from collections.abc import Iterator
@@ -9,6 +13,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from hamgr.admin.operations.execution import OperationError
+from hamgr.admin.operations.procedure import is_down, managed_group
 from hamgr.app import tasks
 from hamgr.app.cluster import checks
 from hamgr.app.steps import AppProcedure, Step, StepList, at_once
@@ -20,7 +25,6 @@ class RotateState(Struct, forbid_unknown_fields=True):
     """The state that a rotation of the secrets saves between its steps."""
 
     former_order: StopOrder | None = None
-    absent_members: tuple[str, ...] = ()
 
 
 class RotateSteps(StepList["RotateSecrets", RotateState]):
@@ -73,18 +77,12 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
         self.cluster.downtime.abandon(None if order and order.until else order)
 
     def verify(self) -> None:
-        """Fail if a running member of the database may still have a former session."""
-        self.state.absent_members = self.cluster.setup.await_ended_sessions()
+        """Fail if any member of the database may have a former password or session."""
+        self.cluster.setup.await_ended_sessions()
 
     def after_success(self) -> str:
         """Return the message for a successful rotation."""
-        text = f"{self.request.app} has new secrets"
-        if absent := ", ".join(self.state.absent_members):
-            text += (
-                f"; warning: the database is stopped or unreachable on {absent}, and keeps the "
-                "former passwords and sessions there until it has caught up"
-            )
-        return text
+        return f"{self.request.app} has new secrets"
 
     def after_undo(self) -> str:
         """Say that the old secrets still work."""
@@ -101,4 +99,11 @@ class RotateSecrets(AppProcedure, frozen=True):
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the application can be stopped. Otherwise return a warning."""
         checks.require_changeable(inputs, self.app)
-        return f"Users cannot work while {self.app} restarts, and may have to log in again."
+        text = f"Users cannot work while {self.app} restarts, and may have to log in again."
+        database = managed_group(inputs, f"{self.app}-db")
+        if absent := ", ".join(node for node in database.nodes if is_down(inputs, node)):
+            text += (
+                f" The former database passwords will stay valid on {absent}, which is down, so "
+                "the command will fail after it has replaced them on the other nodes."
+            )
+        return text

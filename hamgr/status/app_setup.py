@@ -62,6 +62,12 @@ def _common_problems(
     if outdated := [node for node, each in reports.items() if each.needs_restart]:
         text = f"{name} runs with its former settings on {', '.join(outdated)}"
         yield f"{name}/settings", text, f"run `hamgr app restart {name}`"
+    for node, report in reports.items():
+        # A member that runs but lacks the new password has reported that as a problem already.
+        if report.must_end_sessions and not report.problems:
+            text = f"the former database passwords of {name} may still work on {node}"
+            remedy = "start the database there and let it catch up, or remove the node"
+            yield f"{name}/passwords/{node}", text, remedy
     yield from _file_problems(name, reports)
 
 

@@ -122,23 +122,31 @@ class SetupActions:
         """Have each member of the database end the sessions of the logins that hamgr manages."""
         self._apply(lambda text: edits.with_changed_passwords(text, self.name, self.run.id))
 
-    def await_ended_sessions(self) -> tuple[str, ...]:
-        """Fail unless each running node confirms `end_database_sessions` within SETTLE_S.
+    def await_ended_sessions(self) -> None:
+        """Fail unless each member of the database confirms `end_database_sessions`.
 
-        Return the nodes that will end the sessions later: they or their database servers are down.
+        Wait up to SETTLE_S for the members that run. One that is stopped or unreachable fails this
+        at once. Even a fenced one does, because it would start with the former passwords.
         """
         nodes = self._application().nodes
 
         def obstacle(inputs: StatusInputs) -> str:
             found = reports(inputs, self.name)
-            ended = {node for node, each in found.items() if each.sessions_ended_for == self.run.id}
-            late = ", ".join(n for n in nodes if n not in ended and not is_down(inputs, n))
-            return f"database sessions with a former password may remain on {late}" if late else ""
+            tried = {node for node, each in found.items() if each.sessions_ended_for == self.run.id}
+            late = ", ".join(n for n in nodes if n not in tried and not is_down(inputs, n))
+            return f"waiting for {late} to end the former database sessions" if late else ""
 
-        if cause := self.run.poll(obstacle, min(self.run.timeout_s, SETTLE_S)):
-            raise OperationError(f"the secrets have changed, but {cause}")
-        found = reports(self.run.inputs(), self.name)
-        return tuple(node for node in nodes if node not in found or found[node].must_end_sessions)
+        self.run.poll(obstacle, min(self.run.timeout_s, SETTLE_S))
+        confirmed = {
+            node
+            for node, each in reports(self.run.inputs(), self.name).items()
+            if each.sessions_ended_for == self.run.id and not each.must_end_sessions
+        }
+        if others := ", ".join(node for node in nodes if node not in confirmed):
+            raise OperationError(
+                f"the secrets have changed, but the former database passwords may still work on "
+                f"{others}, where the database is stopped, unreachable or behind"
+            )
 
     def revert_local_code(self, target: float) -> None:
         """Have each node set aside what `writable_code` has gained since a Unix time."""

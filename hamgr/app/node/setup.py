@@ -58,10 +58,13 @@ from hamgr.ports import AppReport
 _COMMAND_S = 30.0
 _MANIFEST = "manifest.json"
 _VERSION_CHARS_MAX = 200
-_FREQUENT_RUNS = GeneratedFile("[Timer]\nOnUnitInactiveSec=30s\n", 0o644, needs_restart=False)
+_FREQUENT_RUNS = GeneratedFile(
+    "[Timer]\nOnUnitInactiveSec=30s\nAccuracySec=1s\n", 0o644, needs_restart=False
+)
 """A timer drop-in that runs this module every 30 seconds. On the machine that is being adopted,
 each run restarts the failed units of the original installation, which still serves the users. After
-a rotation of the secrets, each run tries to end the former database sessions."""
+a rotation of the secrets, each run tries to end the former database sessions. With the default
+accuracy, systemd could delay each run by another minute."""
 
 
 class Manifest(Struct, kw_only=True):

@@ -4,6 +4,7 @@ The tests of a product share one cluster. They shorten the timers' periods, and 
 application's job more often than its schedule does. Each decides whether a renewal is due.
 """
 
+import json
 import secrets
 import socket
 import ssl
@@ -377,3 +378,27 @@ def test_key_rotation_fails_no_request_and_revokes_a_node_s_disk(app: App) -> No
     assert first.attempt("cmp stolen/apps/secrets.key /etc/hamgr/apps/secrets.key").returncode == 1
     app.log_in().write("rotated")
     app.cluster.wait_healthy()
+
+
+def test_rotation_fails_until_an_unreachable_member_has_ended_its_sessions(app: App) -> None:
+    primary = app.holder("db")
+    absent = app.cluster.others(primary)[-1]
+    direct, _ = open_sessions(absent)
+    absent.unplug()
+    wait_for(lambda: "node_offline" in problem_codes(primary), "the loss of the node")
+
+    def is_named_in_failure() -> bool:
+        result = primary.attempt("hamgr app rotate-secrets --yes --json", 600)
+        assert result.returncode
+        report = json.loads(result.stdout or "{}")
+        return report.get("state") == "failed" and absent.name in report["reason"]
+
+    # The cluster refuses the command while it elects a leader.
+    wait_for(is_named_in_failure, "the failure of the rotation")
+    app.log_in().write("rotated without a member")
+    assert is_active(absent, direct)
+
+    absent.plug()
+    app.cluster.wait_healthy()
+    assert not is_active(absent, direct)
+    insist(primary, "hamgr app rotate-secrets --yes")

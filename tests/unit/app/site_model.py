@@ -148,8 +148,8 @@ class Setup(_Part):
     def end_database_sessions(self) -> None:
         require(not self.site.has_stale_password, "the former password opens new sessions")
 
-    def await_ended_sessions(self) -> tuple[str, ...]:
-        return ()
+    def await_ended_sessions(self) -> None:
+        pass
 
     def rotate_secrets(self) -> None:
         self.site.has_stale_password = True

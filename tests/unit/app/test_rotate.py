@@ -1,11 +1,13 @@
-"""A rotation succeeds only after each running member of the database has ended its sessions."""
+"""A rotation succeeds only after each member of the database has ended its sessions."""
 
 import pytest
 from msgspec.structs import replace
 
 from hamgr.admin.operations.revision import valid_config
+from hamgr.app import tasks
 from hamgr.app.cluster import setup
 from hamgr.app.rotate import RotateSecrets
+from hamgr.model.types import SECOND
 from tests.unit.app.operated_site import OperatedSite
 
 pytestmark = pytest.mark.ci
@@ -49,7 +51,18 @@ def test_member_that_catches_up_is_awaited(site):
     assert not site.lagging
 
 
-def test_stopped_member_is_named_but_not_awaited(site):
+def test_stopped_member_fails_the_rotation_but_the_others_get_the_password(site):
     site.stopped = "n2"
     result = site.cluster.operate(RotateSecrets("crm"))
-    assert result.state == "done" and "n2" in result.reason
+    assert result.state == "failed" and "n2" in result.reason
+    assert site.sent(tasks.SetPassword) and site.is_served
+    site.stopped = ""
+    assert site.cluster.operate(RotateSecrets("crm")).state == "done"
+
+
+def test_node_that_is_down_fails_the_rotation_but_the_others_get_the_password(site):
+    site.cluster.crash("n3")
+    site.cluster.advance(5 * SECOND)
+    result = site.cluster.operate(RotateSecrets("crm"))
+    assert result.state == "failed" and "n3" in result.reason
+    assert site.sent(tasks.SetPassword) and site.is_served

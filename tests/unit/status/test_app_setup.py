@@ -12,7 +12,7 @@ from hamgr.ports import AppReport
 from hamgr.status.app_setup import app_setup_findings
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import Health
+from hamgr.status.model import Health, ProblemCode
 from tests.support.dashboard.scenes import SCENES
 
 pytestmark = pytest.mark.quick
@@ -45,3 +45,11 @@ def test_each_problem_has_its_own_alert_key():
     found = app_setup_findings(Mock(agents=agents, expected=Mock(applications=())))
     # Each node has stray data and two faults. The settings and the code concern both.
     assert len({each.key for each in found}) == 2 * 3 + 2
+
+
+@pytest.mark.parametrize("must_end_sessions", [False, True])
+def test_member_that_has_not_confirmed_a_rotation_is_not_healthy(must_end_sessions):
+    agent = SCENES["app"].status(1.9e9, 30, Timeline())
+    agent = replace(agent, apps={"crm": AppReport(must_end_sessions=must_end_sessions)})
+    problems = build_status(StatusInputs.from_agent(agent)).problems
+    assert any(each.code is ProblemCode.APP_SETUP for each in problems) == must_end_sessions
