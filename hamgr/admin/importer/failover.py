@@ -17,7 +17,7 @@ class Failover(NamedTuple):
     group: GroupName
     text: str
     derived_wait: Duration = 0
-    """The default `stop_within`, if the failover waits for it."""
+    """The default `stop_within`, if a start can wait for it."""
 
 
 def failovers(text: str) -> Iterator[Failover]:
@@ -31,12 +31,19 @@ def failovers(text: str) -> Iterator[Failover]:
             continue
         wait = config.stop_within(name)
         start = ", plus the start of its services" if group.service else ""
+        derived = wait if group.stop_within is None else 0
         if sum(group.prefer.get(node, 0) > FORBIDDEN for node in group.nodes) < 2:
             yield Failover(name, "none, because no other node may run the group")
         elif group.fencing == "required":
             otherwise = f'; {_about(detection + wait)} with fencing = "lease"' if wait else ""
-            yield Failover(name, f"{_about(detection)} and the fencing{start}{otherwise}")
-        elif wait and group.stop_within is None:
+            outcome = f"{_about(detection)} and the fencing{start}{otherwise}"
+            if derived:  # A node that has rebooted is not fenced, but waited for (rule 26.8).
+                outcome += (
+                    "; after a power failure of all nodes, the stop timeouts delay the start by "
+                    f"{derived / SECOND:g} s, so set stop_within"
+                )
+            yield Failover(name, outcome, derived)
+        elif derived:
             cause = f"the stop timeouts cause {wait / SECOND:g} s of it, so set stop_within"
             yield Failover(name, f"{_about(detection + wait)}{start}; {cause}", wait)
         else:

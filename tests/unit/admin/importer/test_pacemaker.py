@@ -342,7 +342,9 @@ def test_failover_time_and_warnings_are_reported(run, is_fenced):
     stop = '<operations><op name="stop" interval="0" timeout="90"/></operations>'
     _, result = run(cib(primitive("a", stop), stonith__enabled=is_fenced), is_valid=not is_fenced)
     (note,) = (note for note in result.notes if note.kind is Kind.FAILOVER)
-    assert "107 s" in note.text and ('stop_within = "100s"' in result.text) != is_fenced
+    assert "107 s" in note.text
+    # Fencing does not replace the wait if all nodes have lost their power (rule 26.8).
+    assert "100 s" in note.text and 'stop_within = "100s"' in result.text
     warnings = {note.text for note in result.notes if note.kind is Kind.WARNING}
     assert warnings and warnings == {issue.text for issue in parse(result.text).warnings}
 
