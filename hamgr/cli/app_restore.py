@@ -111,15 +111,15 @@ def _check_files(app: Application, target: float | None, run_dir: Path) -> None:
         return
     try:
         _, _, secrets = read_application(app.name)
-        files_site = AppRepository(app.backup, secrets.copies, app).files_site
+        files_site = AppRepository(app.backup, secrets.copies, app).files_site(app, target)
     except (HamgrError, OSError) as error:
         # Only a witness may be unable to read the repository.
         if agent.status(run_dir).node in app.nodes:
             raise
         screen.echo(f"warning: this node cannot tell whether the files match: {error}", err=True)
         return
-    # Reading the database's site can need rclone, which an ordinary restore must not depend on.
-    if files_site < app.state.site:
+    # Reading the database's sites can need rclone, which an ordinary restore must not depend on.
+    if files_site is not None and files_site < app.state.site:
         require_matching_files(app, app.backup, secrets.copies, target)
 
 

@@ -5,10 +5,7 @@
    keeps running. A round can fail, or end in a promotion, at any step.
 
    The assertions are that no two clusters archive the same number, and that the latest backup of
-   the files is from a cluster whose database is in the repository. A restore that has only the
-   files of an earlier cluster never takes a survivor's database.
-
-   Time c is the period in which cluster c is the last that has been recovered. */
+   the files is from a cluster whose database is in the repository. */
 
 #ifndef BUG
 #define BUG none
@@ -16,7 +13,7 @@
 
 #define UNLESS(bug, condition) (BUG == bug || (condition))
 mtype = { none, used_number_claimed, sites_equal, claim_not_tested_again, site_not_tested_again,
-        files_before_database, former_files_restored, only_last_takeover_refused };
+        files_before_database };
 
 #define PROMOTIONS 2            /* Of all clusters together, without the first of each survivor. */
 #define SITE(c) (BUG == sites_equal && c == 2 -> 1 : c)
@@ -45,17 +42,4 @@ active [3] proctype cluster() {
   :: atomic { files_site < SITE(_pid) && UNLESS(files_before_database, step == 7) ->
        files_site = SITE(_pid); assert(archivers & 1 << _pid) }
   od
-}
-
-/* The repository has only the highest site of the database, not those before it. */
-#define MAY_RESTORE(time) UNLESS(former_files_restored, repository_site <= files_site || \
-  time < repository_site && UNLESS(only_last_takeover_refused, time <= files_site))
-#define IS_MIXED(time) (archivers & 1 << time && files_site < SITE(time))
-
-active proctype restore() {
-  if
-  :: MAY_RESTORE(1) && IS_MIXED(1)
-  :: MAY_RESTORE(2) && IS_MIXED(2)
-  fi;
-  assert(false)
 }

@@ -3,6 +3,7 @@
 The functions raise HamgrError or OSError.
 """
 
+import math
 import os
 import tempfile
 from collections.abc import Mapping
@@ -14,17 +15,12 @@ from msgspec import structs
 
 from hamgr.adapters.rclone import ObjectStore
 from hamgr.adapters.restic import MissingRepository
-from hamgr.app.node.repository import (
-    FILES,
-    SUBDIRECTORY,
-    AppRepository,
-    database_key,
-    require_mounted,
-)
+from hamgr.app.node.repository import SUBDIRECTORY, AppRepository, database_key, require_mounted
 from hamgr.app.node.second_repository import SecondRepository
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import POSTGRESQL, AppBackup
+from hamgr.databases.postgresql.pgbackrest.repository import decode_sites, sites_path
 from hamgr.files import make_directory
 from hamgr.model.types import SECOND
 from hamgr.options.backup import validate
@@ -66,28 +62,27 @@ def silence_s(app: Application) -> float:
     return app.backup.archive_interval / SECOND + _UPLOAD_S
 
 
-def database_site(app: Application, backup: AppBackup, texts: Mapping[str, str]) -> int:
-    """Return the highest `backup.site` with which the database has been saved, or 0.
+def database_sites(app: Application, backup: AppBackup, texts: Mapping[str, str]) -> set[int]:
+    """Return each `backup.site` other than 0 with which the database has been saved.
 
     `texts` has the content of each secret file that `backup` names, by path.
     """
-    stanza = app.database_backup["stanza"]
+    stanza = str(app.database_backup["stanza"])
     if app.product == POSTGRESQL:
-        name = f"database/hamgr/{stanza}.site"
+        name = f"database/{sites_path(stanza)}"
         with tempfile.TemporaryDirectory() as directory:
             ObjectStore(backup, texts).copy_objects(ObjectStore.directory(directory), [name])
             file = Path(directory, name)
-            sites = [file.read_text(errors="replace")] if file.exists() else []
-    else:
-        restic = AppRepository(backup, texts).restic
-        key = database_key(restic.secrets["encryption_key_file"])
-        secrets = {**restic.secrets, "encryption_key_file": key}
-        restic = replace(restic, secrets=secrets, subdirectory=f"database/mariadb/{stanza}")
-        try:
-            sites = [each.value("site") for each in restic.snapshots()]
-        except MissingRepository:
-            return 0
-    return max((int(each) for each in sites if each.isdecimal()), default=0)
+            return decode_sites(file.read_text(errors="replace")) if file.exists() else set()
+    restic = AppRepository(backup, texts).restic
+    key = database_key(restic.secrets["encryption_key_file"])
+    secrets = {**restic.secrets, "encryption_key_file": key}
+    restic = replace(restic, secrets=secrets, subdirectory=f"database/mariadb/{stanza}")
+    try:
+        tags = {each.value("site") for each in restic.snapshots()}
+    except MissingRepository:
+        return set()
+    return {int(each) for each in tags if each.isdecimal()}
 
 
 def require_matching_files(
@@ -101,24 +96,31 @@ def require_matching_files(
     """
     if not (app.backup and app.saved_directories):
         return
-    site = database_site(app, backup, texts)
-    # A `backup.site` that the operator has set is recorded only by the database.
-    if site <= app.backup.site:
-        return
     repository = AppRepository(backup, texts)
-    files = repository.part(FILES)
-    if not files or repository.files_site >= site:
+    site = repository.files_site(app, at)
+    if site is None:
         return
-    # Only the last takeover is known. Another can have happened since the files were saved.
-    safe_until = min(site - 1, files[-1].began)
-    if at is None or at > safe_until:
-        raise AppError(
-            f"the cluster that took over at {format_time(site)} has saved its database but no "
-            "files, so the former cluster's files may not match the records",
-            "if it still runs, use `hamgr app restore --database-only`; otherwise give --to "
-            f"{format_time(int(safe_until))} for the former cluster's data, or add "
-            "--accept-former-files, and take missing files from `hamgr app restore --copy`",
-        )
+    files = repository.files_by_site()
+    # A `backup.site` that the operator has set is recorded only by the database.
+    recovered = {each for each in database_sites(app, backup, texts) if each > app.backup.site}
+    takeover = min((each for each in {*recovered, *files} if each > site), default=None)
+    if takeover is None:
+        return
+    # Neither limit is enough. A former node can save files after the takeover, and the number of a
+    # site is later than its takeover if a wrong clock has used the lower numbers.
+    safe_until = min(takeover - 1, files[site][-1].began)
+    if at is not None and at <= safe_until:
+        return
+    alternative = "use `hamgr app restore --database-only` if that cluster still runs"
+    if resumed := [saved[0].began for each, saved in files.items() if each > site]:
+        alternative = f"{format_time(math.ceil(resumed[0]))} for later data"
+    raise AppError(
+        f"a cluster took over at {format_time(takeover)}, and had saved no files by the time to "
+        "restore, so the former cluster's files may not match the records",
+        f"give --to {format_time(int(safe_until))} for the former cluster's data, or "
+        f"{alternative}; otherwise add --accept-former-files, and take missing files from `hamgr "
+        "app restore --copy`",
+    )
 
 
 def require_unused(store: ObjectStore, within_s: float) -> None:

@@ -410,6 +410,10 @@ class AppBackupRun:
         Returns "" if the period has been interrupted since the previous snapshot, `last`. `began`
         is the Unix time at which the job began to prepare the new snapshot.
         """
+        # End the period at a takeover, because a restore refuses the times between the snapshots of
+        # two clusters (rule 28.7).
+        if int(last.value("site") or 0) != self._app.state.site:
+            return ""
         # End the period if the last snapshot is too old. Tolerate the wait for the next scheduled
         # run plus the duration of two backups, because a failover can abort one backup.
         needed_s = self._interval_s / 2 + 2 * self._took_s(last)

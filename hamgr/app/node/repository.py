@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 
 from msgspec import Struct
@@ -301,10 +301,24 @@ class AppRepository:
         """
         return max(map(_site, self.snapshots), default=0)
 
-    @property
-    def files_site(self) -> int:
-        """The number of the last cluster that has completed a backup of the files."""
-        return max(map(_site, self.part(FILES)), default=0)
+    def files_by_site(self) -> dict[int, list[ResticSnapshot]]:
+        """Return the file snapshots in order of writing, by the number of their cluster."""
+        return {site: [*files] for site, files in groupby(self.part(FILES), _site)}
+
+    def files_site(self, app: Application, target: float | None) -> int | None:
+        """Return the number of the cluster that has saved `point(target).base`.
+
+        Returns None if no snapshot of the files is that old.
+        """
+        earlier = self.part(FILES)[: self._count_until(app, target)]
+        return _site(earlier[-1]) if earlier else None
+
+    def _count_until(self, app: Application, target: float | None) -> int:
+        assert app.backup is not None
+        files = self.part(FILES)
+        if target is None:
+            return len(files)
+        return _written_until(files, target, app.backup.files_interval / SECOND)
 
     def require_owner(self, app: Application, secrets: AppSecrets) -> None:
         """Raise AppError if this cluster must not add or remove snapshots.
@@ -387,9 +401,7 @@ class AppRepository:
         if not self.app.saved_directories:
             return RestorePoint(at)
         assert self.app.backup is not None
-        count = len(files)
-        if target is not None:
-            count = _written_until(files, target, self.app.backup.files_interval / SECOND)
+        count = self._count_until(self.app, target)
         older, base, newer = [None, None, *files, None][count : count + 3]
         if base and newer and (is_expired_between(base, newer) or _is_jump(files[:count], newer)):
             base = base if int(at) == int(base.began) else None

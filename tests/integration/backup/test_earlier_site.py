@@ -128,9 +128,9 @@ def test_site_of_the_database_is_read_from_a_bucket(protected: ObjectStore) -> N
     app = site().config.application("crm")
     backup = AppBackup(**structs.asdict(protected.settings))
     assert request(protected, "PUT", "crm/application/config", body=b"identity").ok
-    assert old_repository.database_site(app, backup, protected.texts) == 0
-    assert request(protected, "PUT", "crm/database/hamgr/crm.site", body=b"7").ok
-    assert old_repository.database_site(app, backup, protected.texts) == 7
+    assert old_repository.database_sites(app, backup, protected.texts) == set()
+    assert request(protected, "PUT", "crm/database/hamgr/crm.sites", body=b"[7,9]").ok
+    assert old_repository.database_sites(app, backup, protected.texts) == {7, 9}
 
 
 def test_each_node_reports_a_lost_protection(

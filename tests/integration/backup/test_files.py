@@ -226,6 +226,15 @@ def test_a_backup_that_cannot_read_a_file_leaves_no_snapshot(
     assert own.repository().periods() == []
 
 
+def test_takeover_begins_a_new_recoverable_period(own: SavedApplication) -> None:
+    own.back_up(CREATE)
+    own.back_up()
+    assert len(own.repository().periods()) == 1
+    own.site = int(time.time())
+    own.back_up()
+    assert len(own.repository().periods()) == 2
+
+
 def test_only_the_latest_site_of_the_installation_writes(own: SavedApplication) -> None:
     own.back_up(CREATE)
     own.site = int(time.time())

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.app.drafts.lost_site import LostSite
-from hamgr.app.node.repository import AppRepository, database_key
+from hamgr.app.node.repository import FILES, AppRepository, database_key
 from hamgr.app.secrets import AppError
 from hamgr.cli import lost_site
 from hamgr.cli.lost_site import RecoveryOptions
@@ -26,6 +26,8 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 own, writer, machine = saved_files.own, mariadb.writer, postgresql.machine
 
 SURVIVOR = int(time.time())
+NEXT_CLUSTER = SURVIVOR + 10**6
+"""So late that this takeover is no reason to refuse any time."""
 TEXTS = SavedApplication.secrets.copies
 DATABASE_SECRETS = {"encryption_key_file": database_key(TEXTS["/key"])}
 
@@ -48,9 +50,13 @@ def assert_recovery_needs_the_survivors_files(
         lost_site.examine_site({}, options)
     lost_site.examine_site({}, RecoveryOptions(old_site_down=True, accept_former_files=True))
     LostSite.read(access, TEXTS).require_matching_files(SURVIVOR - 1)
-    own.site = SURVIVOR
+    # The former nodes have saved these files after the takeover, which only the database records.
+    late = own.repository().part(FILES)[-1].began
+    own.site = NEXT_CLUSTER
     own.back_up()
     lost_site.examine_site({}, options)
+    with pytest.raises(AppError, match="--accept-former-files"):
+        LostSite.read(access, TEXTS).require_matching_files(late)
 
 
 def test_mariadb_is_not_paired_with_the_former_files(

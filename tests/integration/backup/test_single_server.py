@@ -398,7 +398,7 @@ async def test_running_old_site_takes_and_expires_no_backup(machine: BackedUp) -
     machine.backup["archive_interval"] = 3600 * SECOND  # The job precedes the next round.
     async with machine.backed_up():
         [backups] = machine.repository.glob("backup/*")
-        (machine.repository / f"hamgr/{backups.name}.site").write_text("1")
+        (machine.repository / f"hamgr/{backups.name}.sites").write_text("[1]")
         before = set(backups.rglob("*"))
         assert not await machine.job("backup", "full")
         assert set(backups.rglob("*")) == before

@@ -201,6 +201,19 @@ def _backup_sizes(files: dict[str, _File]) -> dict[str, int]:
     return {label: sizes[label] for label in labels}
 
 
+def sites_path(stanza: str) -> str:
+    """Return the file in a repository that has the `backup.site` of each takeover (rule 28.7)."""
+    return f"hamgr/{stanza}.sites"
+
+
+def decode_sites(text: str) -> set[int]:
+    """Return the numbers in the text of `sites_path`, or none if that is empty or damaged."""
+    try:
+        return json.decode(text, type=set[int])
+    except DecodeError:
+        return set()
+
+
 class Repository:
     """One stanza, as the generated configuration in `directory` describes it."""
 
@@ -340,8 +353,7 @@ class Repository:
 
         Raises TakenOverError if that is higher than this cluster's.
         """
-        text = await self.read_plain(self._site_path)
-        site = int(text) if text.isdecimal() else 0
+        site = max(await self._read_sites(), default=0)
         if site > self.settings.site:
             raise TakenOverError(
                 f"another cluster took over the repository at {format_time(site)}",
@@ -351,11 +363,11 @@ class Repository:
 
     async def record_site(self) -> None:
         """Exclude the clusters with a lower `backup.site`."""
-        await self.write_plain(self._site_path, str(self.settings.site).encode())
+        sites = await self._read_sites() | {self.settings.site}
+        await self.write_plain(sites_path(self.stanza), json.encode(sorted(sites)))
 
-    @property
-    def _site_path(self) -> str:
-        return f"hamgr/{self.stanza}.site"
+    async def _read_sites(self) -> set[int]:
+        return decode_sites(await self.read_plain(sites_path(self.stanza)))
 
     def archive_path(self, stanza: Stanza, path: str) -> str:
         """Return the location in the repository of a path within the WAL archive."""
