@@ -31,6 +31,7 @@ _SYSTEM = re.compile(r"/(usr/(?!local/)|lib|s?bin/)")
 _TEMPORARY = re.compile(r"/(dev/|run/|tmp/|var/tmp/|memfd:|SYSV|anon_hugepage|\[)")
 """Shared memory, and the code that runtimes generate, are in deleted files too."""
 _REFERENCE = re.compile(r"^!include(dir)?\s+(\S+)|^[^#\n]*?(/[^\s\"']+\.(?:pem|crt))\b", re.M)
+_LIBRARY = "\x7fELF"
 _NOBODY = 65534
 _TICK_S = 0.05
 """Covers the resolution of a process's start time."""
@@ -41,7 +42,7 @@ class Watched(Struct, frozen=True, kw_only=True):
 
     cgroups: tuple[str, ...]
     start_files: tuple[str, ...] = ()
-    """The option files and certificates that it reads only when it starts."""
+    """The option files, certificates and copied libraries that it reads only when it starts."""
     version_file: str = ""
     is_database: bool = False
     changed_setting: str = ""
@@ -230,7 +231,8 @@ def _start_files(files: Iterable[Path], seen: set[Path]) -> Iterator[tuple[Path,
         if file not in seen and file.is_file():
             seen.add(file)
             text = _read(file)
-            yield file, Change.REPLACED if "-----BEGIN " in text else Change.SETTINGS
+            is_replaceable = text.startswith(_LIBRARY) or "-----BEGIN " in text
+            yield file, Change.REPLACED if is_replaceable else Change.SETTINGS
             references = _REFERENCE.findall(text) if file.suffix in (".cnf", ".conf") else ()
             patterns = (
                 pem or (f"{path}/*.cnf" if is_dir else path) for is_dir, path, pem in references

@@ -71,7 +71,7 @@ class MariadbDriver(BackupDriver[MariadbSettings], SelfElectingDriver[MariadbSet
         """Return the server's port."""
         return Offer(
             port=settings.port,
-            start_files=(settings.config_file,),
+            start_files=(settings.config_file, settings.provider),
             is_database=True,
             has_backups=settings.backup is not None,
         )
@@ -85,6 +85,7 @@ class MariadbDriver(BackupDriver[MariadbSettings], SelfElectingDriver[MariadbSet
             limits={"open_files": 32768} | settings.limits,
             working_directory=settings.data_directory,
             runtime_directories=(os.path.dirname(settings.socket), str(settings.run_directory)),
+            log_name=os.path.basename(settings.program),
         )
 
     @classmethod

@@ -144,7 +144,7 @@ def recovery(settings: MariadbSettings, config: Configure) -> list[str]:
 def member(
     settings: MariadbSettings, config: Configure, ca: Path, pem: Path, *, votes: bool
 ) -> list[str]:
-    """Return the arguments that make a server a member, except the cluster's name and address."""
+    """Return a member's arguments, except the Galera library and the cluster's name and address."""
     node = config.node
     port = settings.group_port
     provider = communication(settings, config, ca, pem) | {
@@ -157,7 +157,6 @@ def member(
         {
             "skip_networking": False,
             "wsrep_on": True,
-            "wsrep_provider": settings.provider,
             # With this plugin of version 11, the server refuses `socket.ssl_reload`.
             "loose_plugin_wsrep_provider": False,
             "plugin_load_add": "wsrep_info",

@@ -29,7 +29,7 @@ from hamgr.databases.bootstrap.membership import (
     BootstrapStep,
     ServerPhase,
 )
-from hamgr.databases.mariadb import adoption, binlog, checks, options, state
+from hamgr.databases.mariadb import adoption, binlog, checks, options, provider, state
 from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition, Usage
 from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
 from hamgr.databases.mariadb.session import SYSTEM_USER, MariadbSession, MariadbStatementError
@@ -572,7 +572,8 @@ class MariadbServer(SelfElectingServer):
                 f"--wsrep_start_position={position}",
                 self.guard.install(),
                 *extra,
-            ]
+            ],
+            prefix=provider.command(settings.provider),
         )
         while self._seen.phase not in (*WORKING, ServerPhase.FAILED):
             if not await run_blocking(self.pid):

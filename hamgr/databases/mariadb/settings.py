@@ -55,7 +55,7 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     program: Annotated[str, ABSOLUTE_PATH] = "/usr/sbin/mariadbd"
     """The server's program."""
     provider: Annotated[str, ABSOLUTE_PATH] = "/usr/lib/galera/libgalera_smm.so"
-    """The Galera library."""
+    """The Galera library. Members load a copy, in which hamgr corrects a defect of its TLS."""
     data_directory: Annotated[str, ABSOLUTE_PATH] = "/var/lib/mysql"
     """Data directory. It must exist and belong to `user`."""
     socket: Annotated[str, ABSOLUTE_PATH] = "/run/mysqld/mysqld.sock"

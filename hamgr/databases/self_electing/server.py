@@ -259,9 +259,12 @@ class SelfElectingServer(ABC):
     def error_in(line: str) -> str:
         """Return the error that a line of the log reports, or "". It is only displayed."""
 
-    async def launch(self, arguments: Sequence[str]) -> None:
-        """Start the server's unit, and return without waiting until the server answers."""
-        await self._unit.start([self.settings.program, *arguments])
+    async def launch(self, arguments: Sequence[str], prefix: Sequence[str] = ()) -> None:
+        """Start the server's unit, and return without waiting until the server answers.
+
+        `prefix` is a command that replaces itself with the server's.
+        """
+        await self._unit.start([*prefix, self.settings.program, *arguments])
         self._exit_error = None
         self.begin_start()
 

@@ -47,6 +47,8 @@ class Profile(Struct, frozen=True, kw_only=True):
     """Directories that are created for `user` if they are missing and below /run."""
     environment: tuple[str, ...] = ()
     oom_score_adjust: int = 0
+    log_name: str = ""
+    """The name of its lines in the journal. The default is the first word of the command."""
 
 
 class Unit(Struct, frozen=True, kw_only=True):

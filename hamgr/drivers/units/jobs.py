@@ -158,6 +158,8 @@ def _properties(unit: Unit, permit: Path) -> dict[str, Variant]:
     for key, name in (("tasks", "TasksMax"), ("locked_memory", "LimitMEMLOCK")):
         if key in limits:
             values[name] = ("t", limits[key])
+    if profile.log_name:
+        values["SyslogIdentifier"] = ("s", profile.log_name)
     # systemd would change the owner of an existing directory, which other programs may use.
     below_run = (re.fullmatch(r"(?:/var)?/run/(.+)", path) for path in profile.runtime_directories)
     if missing := [each[1] for each in below_run if each and not os.path.exists(f"/run/{each[1]}")]:

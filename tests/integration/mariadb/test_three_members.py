@@ -5,8 +5,10 @@ import shutil
 import signal
 import socket
 import ssl
+import subprocess
 import time
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import pymysql
 import pytest
@@ -36,6 +38,30 @@ def test_writer_loses_power_and_rejoins_without_a_copy(cluster: Galera):
     former.power_on()
     cluster.wait_replicating()
     assert cluster.copies(former) == copies
+
+
+def test_donor_writes_to_no_closed_descriptor(cluster: Galera, tmp_path: Path):
+    """Such a write damages whichever file has got the descriptor's number (rule M31)."""
+    joiner = cluster.replicas()[-1]
+    server = cluster.server_pattern
+    donors = [node.processes(server)[0] for node in cluster.members if node != joiner]
+    trace = tmp_path / "trace"
+    options = ("--follow-forks", "--failed-only", "--trace=write", "-xx", f"--output={trace}")
+    with subprocess.Popen(["strace", *options, *(f"--attach={pid}" for pid in donors)]) as tracer:
+        try:
+            states = [Path(f"/proc/{pid}/status") for pid in donors]
+            wait_for(lambda: all("TracerPid:\t0" not in s.read_text() for s in states), "strace")
+            transfers = joiner.journal("-t", "mariadbd").count("State transfer from")
+            joiner.signal(joiner.processes(server), signal.SIGKILL)
+            wait_for(
+                lambda: joiner.journal("-t", "mariadbd").count("State transfer from") > transfers,
+                "a state transfer",
+            )
+            cluster.assert_recovered()
+        finally:
+            tracer.terminate()
+    tls_records = [line for line in trace.read_text().splitlines() if r'"\x17\x03\x03' in line]
+    assert [line for line in tls_records if "EBADF" in line] == []
 
 
 def test_status_endpoints_and_metrics_name_the_only_writer(cluster: Galera):
