@@ -1,0 +1,271 @@
+"""A real browser sends POST requests while HAProxy is replaced again and again.
+
+`Ending` has the ways to end a connection that docs/developer/benchmarks.md compares.
+"""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import threading
+import time
+from bisect import bisect
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any
+
+from hamgr.app.drafts.certificate import with_certificate
+from hamgr.app.secrets import AppSecrets
+from hamgr.drivers.balancer.proxy import wait_until
+from tests.integration.balancers import queue_site as queue
+from tests.integration.balancers.support import NODES, process
+from tests.support.named_application import HOST, application
+
+REQUESTS_PER_PROCESS = 12
+RESPONSE_S = 0.02
+"""The server's delay, which keeps a request running on the connection at most times."""
+PATIENCE_S = 120
+
+
+class Browser(StrEnum):
+    CHROMIUM = auto()
+    FIREFOX = auto()
+
+
+class Senders(StrEnum):
+    LOOPS = auto()
+    """Four loops, each of which waits for its response."""
+    TIMER = auto()
+    """A request every 10 ms, whether or not the earlier ones have been answered."""
+
+
+class Ending(StrEnum):
+    RELOAD = auto()
+    """What hamgr does. HTTP/2 connections get GOAWAY at once."""
+    HOLD_AND_RELOAD = auto()
+    """Hold new requests, finish the others, send GOAWAY, and then serve the held ones."""
+    HOLD_AND_CLOSE = auto()
+    """Hold new requests, finish the others, and close without GOAWAY."""
+    REFUSE_AND_CLOSE = auto()
+    """Answer new requests with status 421, finish the others, and close without GOAWAY."""
+
+
+_HOLD_SCRIPT = """
+core.register_action("hold", { "http-req" }, function(txn)
+    while txn.f:stopping() == 0 do core.msleep(10) end
+    core.msleep(50)
+end)
+"""
+_IS_CLOSING = "{ var(proc.hamgr_closing) -m bool }"
+_RULES = {
+    Ending.HOLD_AND_RELOAD: [f"http-request lua.hold if {_IS_CLOSING}"],
+    Ending.HOLD_AND_CLOSE: [f"http-request lua.hold if {_IS_CLOSING}"],
+    Ending.REFUSE_AND_CLOSE: [f"http-request return status 421 if {_IS_CLOSING}"],
+}
+_PAGE = """<!DOCTYPE html><script>
+const query = new URLSearchParams(location.search);
+const state = {sent: 0, pending: 0, failed: [], stopped: false};
+state.protocol = performance.getEntriesByType("navigation")[0].nextHopProtocol;
+async function send() {
+  const path = `/post/${state.sent++}`;
+  state.pending++;
+  try {
+    const response = await fetch(path, {method: "POST", body: path});
+    if (await response.text() !== path) state.failed.push(path);
+  } catch {
+    state.failed.push(path);
+  }
+  state.pending--;
+}
+async function loop() {
+  while (!state.stopped) await send();
+}
+async function report() {
+  const response = await fetch(query.get("report"), {method: "POST", body: JSON.stringify(state)});
+  state.stopped = await response.json();
+  setTimeout(report, 250);
+}
+// The limit keeps a slow machine from collecting requests without end.
+if (query.get("senders") === "timer")
+  setInterval(() => state.stopped || state.pending > 50 || send(), 10);
+else
+  for (let count = 0; count < 4; count++) loop();
+report();
+</script>"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    protocol: str
+    reloads: int
+    reloads_with_failure: int
+    seconds: float
+    sent: int
+    failed: int
+    failed_but_run: int
+    """Failed requests that have nevertheless reached the server."""
+    run_twice: int
+
+
+class _Application(queue.Application):
+    """Serves the page, and takes its reports on a connection that bypasses the proxy."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.report: dict[str, Any] = {"failed": [], "stopped": False}
+        self.stop = threading.Event()
+        super().__init__(stack)
+
+    def _serve(self, request: BaseHTTPRequestHandler) -> None:
+        body = request.rfile.read(int(request.headers.get("Content-Length", 0)))
+        if request.path == "/report":
+            self.report = json.loads(body)
+            body = json.dumps(self.stop.is_set()).encode()
+        elif request.path.startswith("/post/"):
+            self.paths.append(request.path)
+            time.sleep(RESPONSE_S)
+        else:
+            body = _PAGE.encode()
+        request.send_response(200)
+        request.send_header("Content-Type", "text/html")
+        request.send_header("Content-Length", str(len(body)))
+        request.send_header("Access-Control-Allow-Origin", "*")
+        request.end_headers()
+        request.wfile.write(body)
+
+
+def _wait(condition: Callable[[], bool], what: str) -> None:
+    assert wait_until(condition, PATIENCE_S), f"not within {PATIENCE_S} s: {what}"
+
+
+def _number(path: str) -> int:
+    return int(Path(path).name)
+
+
+def _command(browser: Browser, profile: Path, authority: str) -> list[str]:
+    if browser is Browser.CHROMIUM:
+        return [
+            *("chromium", "--headless", "--no-sandbox", "--disable-gpu", "--no-proxy-server"),
+            f"--host-resolver-rules=MAP {HOST} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.*",
+            *("--ignore-certificate-errors", f"--user-data-dir={profile}"),
+        ]
+    preferences = {"network.dns.forceResolve": "127.0.0.1", "network.proxy.type": 0}
+    lines = (f'user_pref("{key}", {json.dumps(value)});\n' for key, value in preferences.items())
+    (profile / "user.js").write_text("".join(lines))
+    trust = ["certutil", "-A", "-d", f"sql:{profile}", "-n", "site", "-t", "C,,", "-a"]
+    subprocess.run(trust, input=authority, text=True, check=True)
+    return ["firefox-esr", "--headless", "--no-remote", "--profile", str(profile)]
+
+
+@contextmanager
+def _browsing(browser: Browser, profile: Path, authority: str, url: str) -> Iterator[None]:
+    profile.mkdir()
+    argv = [*_command(browser, profile, authority), url]
+    environment = os.environ | {"HOME": str(profile), "TMPDIR": str(profile)}
+    with subprocess.Popen(argv, env=environment, process_group=0) as child:
+        try:
+            yield
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(child.pid, signal.SIGKILL)
+
+
+def _is_answering(api: Path, pid: int) -> bool:
+    with socket.socket(socket.AF_UNIX) as connection, suppress(OSError):
+        connection.connect(str(api))
+        connection.sendall(b"show info\n")
+        with connection.makefile() as answer:
+            return f"Pid: {pid}\n" in answer.readlines()
+    return False
+
+
+def _replace_process(stack: ExitStack, proxy: queue.Proxy, ending: Ending) -> None:
+    haproxy, former = proxy.haproxy, proxy.process
+    api = haproxy.directory / "api.sock"
+
+    def is_idle() -> bool:
+        return not any(each.connections for each in haproxy.apply(proxy.pool).values())
+
+    haproxy.set_closing(True)
+    if ending in _RULES:
+        _wait(is_idle, "the end of the running requests")
+    argv = haproxy.command("-f", haproxy.config_file, "-x", api)
+    if ending in (Ending.RELOAD, Ending.HOLD_AND_RELOAD):
+        proxy.process = stack.enter_context(process([*argv, "-sf", str(former.pid)]))
+    else:
+        proxy.process = stack.enter_context(process(argv))
+        _wait(lambda: _is_answering(api, proxy.process.pid), "the new process")
+        former.terminate()
+    former.wait(PATIENCE_S)
+
+
+def measure(
+    directory: Path,
+    browser: Browser,
+    senders: Senders,
+    ending: Ending,
+    *,
+    http2: bool,
+    reloads: int,
+    until_failure: bool = False,
+    within_s: float = float("inf"),
+) -> Outcome:
+    """Replace the proxy `reloads` times, or until one of the other limits is reached."""
+    secrets = with_certificate(application(), AppSecrets(), renew=False)
+    (certificate := directory / "site.pem").write_text(secrets.certificate)
+    (script := directory / "hold.lua").write_text(_HOLD_SCRIPT)
+    with ExitStack() as stack:
+        app = _Application(stack)
+        # Without the queue and TLS to the servers, the browser gets most of the CPU.
+        proxy = queue.Proxy(
+            app,
+            cert_file=str(certificate),
+            http2=http2,
+            max_requests=0,
+            routes=[],
+            peer_cert_file="",
+            measure_requests=False,
+        )
+        text = proxy.haproxy.config_file.read_text()
+        # Loading the public CAs for the unused HTTP client would take most of a reload's time.
+        header = f"global\n    lua-load {script}\n    httpclient.ssl.verify none\n"
+        text = text.replace("global\n", header, 1)
+        proxy.haproxy.config_file.write_text("\n    ".join([text, *_RULES.get(ending, [])]) + "\n")
+        _replace_process(stack, proxy, Ending.RELOAD)
+
+        def wait_for_requests() -> None:
+            goal = len(app.paths) + REQUESTS_PER_PROCESS
+            _wait(lambda: len(app.paths) >= goal, "requests")
+
+        report = f"http://{NODES['n1']}:{app.port}/report"
+        url = f"https://{HOST}:{proxy.port}/?senders={senders}&report={report}"
+        stack.enter_context(_browsing(browser, directory / "profile", secrets.authority, url))
+        wait_for_requests()
+        began = time.monotonic()
+        last_numbers: list[int] = []
+        while len(last_numbers) < reloads and time.monotonic() < began + within_s:
+            if until_failure and app.report["failed"]:
+                break
+            _replace_process(stack, proxy, ending)
+            wait_for_requests()
+            last_numbers.append(max(map(_number, app.paths[-REQUESTS_PER_PROCESS:])))
+        seconds = time.monotonic() - began
+        app.stop.set()
+        _wait(lambda: app.report["stopped"] and not app.report["pending"], "the last response")
+        runs = Counter(app.paths)
+        failed = app.report["failed"]
+        return Outcome(
+            protocol=app.report["protocol"],
+            reloads=len(last_numbers),
+            reloads_with_failure=len({bisect(last_numbers, _number(each)) for each in failed}),
+            seconds=round(seconds, 1),
+            sent=app.report["sent"],
+            failed=len(failed),
+            failed_but_run=sum(path in runs for path in failed),
+            run_twice=sum(count > 1 for count in runs.values()),
+        )

@@ -1,0 +1,52 @@
+"""Why HTTP/2 is off by default. See "HTTP/2 during a reload" in docs/developer/benchmarks.md."""
+
+import pytest
+
+from tests.integration.balancers.browser_reloads import Browser, Ending, Senders, measure
+from tests.support.limitations import expect, known_limitation
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
+
+RELOADS = 50
+RELOADS_TO_FAIL = 1000
+"""As few as 2% of the reloads have failed a request. A test ends at the first failure."""
+
+
+@pytest.mark.parametrize(
+    ("browser", "http2"),
+    [(Browser.CHROMIUM, False), (Browser.FIREFOX, False), (Browser.FIREFOX, True)],
+)
+@pytest.mark.parametrize("senders", Senders)
+def test_reloads_fail_and_repeat_no_request(tmp_path, browser, http2, senders):
+    outcome = measure(tmp_path, browser, senders, Ending.RELOAD, http2=http2, reloads=RELOADS)
+    assert outcome.protocol == ("h2" if http2 else "http/1.1")
+    assert (outcome.failed, outcome.run_twice) == (0, 0)
+
+
+def first_failure(directory, browser, senders, ending):
+    outcome = measure(
+        directory, browser, senders, ending, http2=True, reloads=RELOADS_TO_FAIL, until_failure=True
+    )
+    assert outcome.protocol == "h2"
+    assert outcome.run_twice == 0
+    return outcome
+
+
+@known_limitation("L402")
+def test_reloads_fail_no_http2_request_of_chromium(tmp_path):
+    outcome = first_failure(tmp_path, Browser.CHROMIUM, Senders.TIMER, Ending.RELOAD)
+    assert outcome.failed_but_run == 0
+    expect(not outcome.failed, "Chromium sends a request again that has met GOAWAY")
+
+
+@pytest.mark.parametrize(
+    ("ending", "browser"),
+    [
+        (Ending.HOLD_AND_RELOAD, Browser.CHROMIUM),
+        (Ending.HOLD_AND_CLOSE, Browser.FIREFOX),
+        (Ending.REFUSE_AND_CLOSE, Browser.CHROMIUM),
+    ],
+)
+def test_each_other_ending_fails_requests_in_one_browser(tmp_path, ending, browser):
+    outcome = first_failure(tmp_path, browser, Senders.TIMER, ending)
+    assert outcome.failed, "this ending may now allow HTTP/2 by default; measure it again"
