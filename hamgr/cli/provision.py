@@ -191,7 +191,7 @@ node_options = with_options(
 @click.option(
     "--accept-former-files",
     is_flag=True,
-    help="Recover the database of a lost survivor that had not yet backed up its files.",
+    help="Recover a lost survivor that had backed up only its database, or only its files.",
 )
 @ssh_options
 @bundle_option

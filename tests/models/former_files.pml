@@ -7,6 +7,9 @@
    In one run, either former clusters still save files, or a site number is later than its takeover,
    because a wrong clock has used the lower numbers.
 
+   With MariaDB, the last cluster can also be lost after it has saved files, but before its first
+   backup of the database. Only a restore of the latest data then finds a database.
+
    The assertion is that a restore which is not refused has the database and the files of one
    cluster. */
 
@@ -16,7 +19,7 @@
 
 #define UNLESS(bug, condition) (BUG == bug || (condition))
 mtype = { none, former_files_restored, later_files_accepted, only_last_takeover_known,
-        late_snapshot_trusted, site_number_trusted };
+        late_snapshot_trusted, site_number_trusted, former_database_restored };
 
 #define TIMES 8
 #define CLUSTERS 4
@@ -63,6 +66,15 @@ active proctype history() {
     if
     :: files[base] != NOBODY && MAY_RESTORE(target, files[base]) ->
        assert(files[base] == database[target])
+    :: else
+    fi;
+    if
+    :: files_site = newest + 1
+    :: skip
+    fi;
+    if
+    :: files_site >= newest && UNLESS(former_database_restored, files_site <= newest) ->
+       assert(files_site == database[now])
     :: else
     fi
   }

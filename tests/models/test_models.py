@@ -79,6 +79,7 @@ BUGS = {
     "only_last_takeover_known": "former_files",
     "late_snapshot_trusted": "former_files",
     "site_number_trusted": "former_files",
+    "former_database_restored": "former_files",
     "key_file_first": "authorities",
     "restart_judged_by_identity": "authorities",
     "late_start_ignored": "authorities",

@@ -88,7 +88,7 @@ def database_sites(app: Application, backup: AppBackup, texts: Mapping[str, str]
 def require_matching_files(
     app: Application, backup: AppBackup, texts: Mapping[str, str], at: float | None
 ) -> None:
-    """Raise AppError if the database of the Unix time `at` can be of a later site than the files.
+    """Raise AppError if the database of the Unix time `at` and the files can be of two sites.
 
     None selects the latest. A survivor saves its database before its files. If it had missed
     writes, its records refer to files that the former nodes have since changed or deleted (rule
@@ -103,6 +103,14 @@ def require_matching_files(
     files = repository.files_by_site()
     # A `backup.site` that the operator has set is recorded only by the database.
     recovered = {each for each in database_sites(app, backup, texts) if each > app.backup.site}
+    # PostgreSQL records its site before any files are saved (rule 28.10). MariaDB needs a whole
+    # backup for that, and the site can be lost before it ends.
+    if at is None and app.product != POSTGRESQL and site > max({*recovered, app.backup.site}):
+        raise AppError(
+            f"the cluster that took over at {format_time(site)} has saved files but no database, "
+            "so they may not match the former cluster's records",
+            "give --to with an earlier time, or add --accept-former-files",
+        )
     takeover = min((each for each in {*recovered, *files} if each > site), default=None)
     if takeover is None:
         return

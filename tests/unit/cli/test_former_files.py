@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC, datetime
+from functools import partial
 from itertools import starmap
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, Mock
@@ -12,6 +13,7 @@ from click.testing import CliRunner
 from hamgr.adapters.restic import ResticSnapshot
 from hamgr.app.drafts import old_repository
 from hamgr.app.node.repository import AppRepository
+from hamgr.app.secrets import AppError
 from hamgr.cli import app_restore
 from hamgr.databases.postgresql.pgbackrest.repository import Repository, decode_sites, sites_path
 from hamgr.options.backup import BackupSettings
@@ -107,3 +109,18 @@ def test_repository_of_postgresql_keeps_each_takeover(tmp_path):
     for site in (SURVIVOR, NEXT_CLUSTER):
         asyncio.run(take_over(site))
     assert decode_sites(stored[sites_path("crm")].decode()) == {SURVIVOR, NEXT_CLUSTER}
+
+
+def test_latest_files_need_a_backup_of_their_own_mariadb(monkeypatch):
+    own = SavedApplication(Path("/mount"), Path("/storage"), site=SURVIVOR)
+    app = Mock(wraps=own.app, product="mariadb", backup=own.app.backup)
+    files = FORMER_FILES | {SURVIVOR + 100: SURVIVOR}
+    monkeypatch.setattr(AppRepository, "snapshots", [*starmap(snapshot, files.items())])
+    sites = set()
+    monkeypatch.setattr(old_repository, "database_sites", lambda *_: sites)
+    check = partial(old_repository.require_matching_files, app, app.backup, own.secrets.copies)
+    check(FILES_SAVED)
+    with pytest.raises(AppError):
+        check(None)
+    sites.add(SURVIVOR)
+    check(None)
