@@ -1,12 +1,8 @@
-"""A real browser sends POST requests while HAProxy is replaced again and again.
-
-`Ending` has the ways to end a connection that docs/developer/benchmarks.md compares.
-"""
+"""A real browser sends POST requests while HAProxy is replaced again and again."""
 
 import json
 import os
 import signal
-import socket
 import subprocess
 import threading
 import time
@@ -45,29 +41,6 @@ class Senders(StrEnum):
     """A request every 10 ms, whether or not the earlier ones have been answered."""
 
 
-class Ending(StrEnum):
-    RELOAD = auto()
-    """What hamgr does. HTTP/2 connections get GOAWAY at once."""
-    HOLD_AND_RELOAD = auto()
-    """Hold new requests, finish the others, send GOAWAY, and then serve the held ones."""
-    HOLD_AND_CLOSE = auto()
-    """Hold new requests, finish the others, and close without GOAWAY."""
-    REFUSE_AND_CLOSE = auto()
-    """Answer new requests with status 421, finish the others, and close without GOAWAY."""
-
-
-_HOLD_SCRIPT = """
-core.register_action("hold", { "http-req" }, function(txn)
-    while txn.f:stopping() == 0 do core.msleep(10) end
-    core.msleep(50)
-end)
-"""
-_IS_CLOSING = "{ var(proc.hamgr_closing) -m bool }"
-_RULES = {
-    Ending.HOLD_AND_RELOAD: [f"http-request lua.hold if {_IS_CLOSING}"],
-    Ending.HOLD_AND_CLOSE: [f"http-request lua.hold if {_IS_CLOSING}"],
-    Ending.REFUSE_AND_CLOSE: [f"http-request return status 421 if {_IS_CLOSING}"],
-}
 _PAGE = """<!DOCTYPE html><script>
 const query = new URLSearchParams(location.search);
 const state = {sent: 0, pending: 0, failed: [], stopped: false};
@@ -175,32 +148,11 @@ def _browsing(browser: Browser, profile: Path, authority: str, url: str) -> Iter
                 os.killpg(child.pid, signal.SIGKILL)
 
 
-def _is_answering(api: Path, pid: int) -> bool:
-    with socket.socket(socket.AF_UNIX) as connection, suppress(OSError):
-        connection.connect(str(api))
-        connection.sendall(b"show info\n")
-        with connection.makefile() as answer:
-            return f"Pid: {pid}\n" in answer.readlines()
-    return False
-
-
-def _replace_process(stack: ExitStack, proxy: queue.Proxy, ending: Ending) -> None:
+def _replace_process(stack: ExitStack, proxy: queue.Proxy) -> None:
     haproxy, former = proxy.haproxy, proxy.process
-    api = haproxy.directory / "api.sock"
-
-    def is_idle() -> bool:
-        return not any(each.connections for each in haproxy.apply(proxy.pool).values())
-
     haproxy.set_closing(True)
-    if ending in _RULES:
-        _wait(is_idle, "the end of the running requests")
-    argv = haproxy.command("-f", haproxy.config_file, "-x", api)
-    if ending in (Ending.RELOAD, Ending.HOLD_AND_RELOAD):
-        proxy.process = stack.enter_context(process([*argv, "-sf", str(former.pid)]))
-    else:
-        proxy.process = stack.enter_context(process(argv))
-        _wait(lambda: _is_answering(api, proxy.process.pid), "the new process")
-        former.terminate()
+    argv = haproxy.command("-f", haproxy.config_file, "-x", haproxy.directory / "api.sock")
+    proxy.process = stack.enter_context(process([*argv, "-sf", str(former.pid)]))
     former.wait(PATIENCE_S)
 
 
@@ -208,17 +160,14 @@ def measure(
     directory: Path,
     browser: Browser,
     senders: Senders,
-    ending: Ending,
     *,
     http2: bool,
     reloads: int,
     until_failure: bool = False,
-    within_s: float = float("inf"),
 ) -> Outcome:
-    """Replace the proxy `reloads` times, or until one of the other limits is reached."""
+    """Replace the proxy `reloads` times, or with `until_failure` until a request has failed."""
     secrets = with_certificate(application(), AppSecrets(), renew=False)
     (certificate := directory / "site.pem").write_text(secrets.certificate)
-    (script := directory / "hold.lua").write_text(_HOLD_SCRIPT)
     with ExitStack() as stack:
         app = _Application(stack)
         # Without the queue and TLS to the servers, the browser gets most of the CPU.
@@ -233,10 +182,9 @@ def measure(
         )
         text = proxy.haproxy.config_file.read_text()
         # Loading the public CAs for the unused HTTP client would take most of a reload's time.
-        header = f"global\n    lua-load {script}\n    httpclient.ssl.verify none\n"
-        text = text.replace("global\n", header, 1)
-        proxy.haproxy.config_file.write_text("\n    ".join([text, *_RULES.get(ending, [])]) + "\n")
-        _replace_process(stack, proxy, Ending.RELOAD)
+        text = text.replace("global\n", "global\n    httpclient.ssl.verify none\n", 1)
+        proxy.haproxy.config_file.write_text(text)
+        _replace_process(stack, proxy)
 
         def wait_for_requests() -> None:
             goal = len(app.paths) + REQUESTS_PER_PROCESS
@@ -248,10 +196,10 @@ def measure(
         wait_for_requests()
         began = time.monotonic()
         last_numbers: list[int] = []
-        while len(last_numbers) < reloads and time.monotonic() < began + within_s:
+        while len(last_numbers) < reloads:
             if until_failure and app.report["failed"]:
                 break
-            _replace_process(stack, proxy, ending)
+            _replace_process(stack, proxy)
             wait_for_requests()
             last_numbers.append(max(map(_number, app.paths[-REQUESTS_PER_PROCESS:])))
         seconds = time.monotonic() - began

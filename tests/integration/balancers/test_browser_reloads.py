@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.balancers.browser_reloads import Browser, Ending, Senders, measure
+from tests.integration.balancers.browser_reloads import Browser, Senders, measure
 from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
@@ -18,35 +18,14 @@ RELOADS_TO_FAIL = 1000
 )
 @pytest.mark.parametrize("senders", Senders)
 def test_reloads_fail_and_repeat_no_request(tmp_path, browser, http2, senders):
-    outcome = measure(tmp_path, browser, senders, Ending.RELOAD, http2=http2, reloads=RELOADS)
+    outcome = measure(tmp_path, browser, senders, http2=http2, reloads=RELOADS)
     assert outcome.protocol == ("h2" if http2 else "http/1.1")
     assert (outcome.failed, outcome.run_twice) == (0, 0)
 
 
-def first_failure(directory, browser, senders, ending):
-    outcome = measure(
-        directory, browser, senders, ending, http2=True, reloads=RELOADS_TO_FAIL, until_failure=True
-    )
-    assert outcome.protocol == "h2"
-    assert outcome.run_twice == 0
-    return outcome
-
-
 @known_limitation("L402")
 def test_reloads_fail_no_http2_request_of_chromium(tmp_path):
-    outcome = first_failure(tmp_path, Browser.CHROMIUM, Senders.TIMER, Ending.RELOAD)
-    assert outcome.failed_but_run == 0
+    limits = {"reloads": RELOADS_TO_FAIL, "until_failure": True}
+    outcome = measure(tmp_path, Browser.CHROMIUM, Senders.TIMER, http2=True, **limits)
+    assert (outcome.protocol, outcome.run_twice, outcome.failed_but_run) == ("h2", 0, 0)
     expect(not outcome.failed, "Chromium sends a request again that has met GOAWAY")
-
-
-@pytest.mark.parametrize(
-    ("ending", "browser"),
-    [
-        (Ending.HOLD_AND_RELOAD, Browser.CHROMIUM),
-        (Ending.HOLD_AND_CLOSE, Browser.FIREFOX),
-        (Ending.REFUSE_AND_CLOSE, Browser.CHROMIUM),
-    ],
-)
-def test_each_other_ending_fails_requests_in_one_browser(tmp_path, ending, browser):
-    outcome = first_failure(tmp_path, browser, Senders.TIMER, ending)
-    assert outcome.failed, "this ending may now allow HTTP/2 by default; measure it again"
