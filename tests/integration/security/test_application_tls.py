@@ -399,6 +399,6 @@ def test_rotation_fails_until_an_unreachable_member_has_ended_its_sessions(app: 
     assert is_active(absent, direct)
 
     absent.plug()
-    app.cluster.wait_healthy()
-    assert not is_active(absent, direct)
+    wait_for(lambda: not is_active(absent, direct), "the end of the former session")
     insist(primary, "hamgr app rotate-secrets --yes")
+    app.cluster.wait_healthy()
