@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from hamgr.options.times import format_time
-from tests.bench.app.applications import COMMAND_S
 from tests.bench.app.bench import Bench
 from tests.bench.app.results import Figure
 from tests.bench.app.systems import REPOSITORY, Server, timed
@@ -72,7 +71,7 @@ def restore(bench: Bench) -> Iterator[Figure]:
     time.sleep(2)
     cluster.run(_BACK_UP_FILES)
     cluster.change_files()
-    command = f"hamgr app restore --to {format_time(at)} --yes --timeout {COMMAND_S}"
+    command = f"hamgr app restore --to {format_time(at)} --yes {cluster.patience}"
     yield from _watched(cluster, "Restore", command)
     assert cluster.checksums() == checksums, "the restore has not returned the changed files"
     # Otherwise repeated runs would fill the disks of a kept site.
@@ -86,8 +85,9 @@ def restore(bench: Bench) -> Iterator[Figure]:
 
 def upgrade(bench: Bench) -> Iterator[Figure]:
     """An upgrade with the application's migration. The software stays the same."""
-    command = f"hamgr app upgrade --yes --install true --revert true --timeout {COMMAND_S}"
-    yield from _watched(bench.cluster(), "Upgrade", command)
+    cluster = bench.cluster()
+    command = f"hamgr app upgrade --yes --install true --revert true {cluster.patience}"
+    yield from _watched(cluster, "Upgrade", command)
     if plain := bench.plain():
         yield from _plain_upgrade(plain)
 
@@ -100,7 +100,7 @@ def replacement(bench: Bench) -> Iterator[Figure]:
     cluster.site.discard(old)
     new = cluster.site.add(old.number, cluster.volumes)
     cluster.prepare(new)
-    command = f"hamgr node replace {new} --yes --ssh --timeout {COMMAND_S}"
+    command = f"hamgr node replace {new} --yes --ssh {cluster.patience}"
     seconds = cluster.time(f"rm -f .ssh/known_hosts; {command}")
     yield Figure("hamgr", "Replacement", seconds + timed(cluster.wait_healthy))
     yield from _plain_restore_of_files(bench)

@@ -203,6 +203,11 @@ class Cluster(Server):
     def files(self) -> str:
         return self.application.shared_files
 
+    @property
+    def patience(self) -> str:
+        """The option that a former version needs for much data. The checkout must need none."""
+        return f"--timeout {COMMAND_S}" if self.setup.commit else ""
+
     def start(self) -> None:
         if not self.facts or self.facts.get("is_unusable"):
             self.create()
@@ -261,7 +266,7 @@ class Cluster(Server):
         consent = "--accept all" if "--accept " in self.run("hamgr app adopt --help") else ""
         seconds = self.time(
             f"hamgr app adopt {application.name} --yes {consent} {vip} "
-            f"--hostname {HOST} --certificate {PEM} --timeout {COMMAND_S} {backups} "
+            f"--hostname {HOST} --certificate {PEM} {self.patience} {backups} "
             f"{application.product.options} {application.adoption_options}"
         )
         self.remember(adoption_s=seconds)
