@@ -7,6 +7,7 @@ be the result of a step.
 
 import contextlib
 import itertools
+import math
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -142,6 +143,32 @@ class OperationAttempt:
         """Within a step, wait until there is no obstacle. Fail after the operation's timeout."""
         if remaining := self.poll(obstacle, self.timeout_s):
             raise OperationError(f"timed out after {self.timeout_s:g} s: {remaining}")
+
+    def await_progress(
+        self, obstacle: Obstacle, is_working: Callable[[StatusInputs], bool] = lambda _: False
+    ) -> None:
+        """Like `require`, for work that grows with the data: limit only the time without progress.
+
+        Progress is an obstacle that has not been seen before, or a true result of `is_working`.
+        """
+        seen: set[str] = set()
+        deadline = math.inf
+
+        def watched(inputs: StatusInputs) -> str:
+            nonlocal deadline
+            cause = obstacle(inputs)
+            # Extend the deadline only for a cause that has never been seen. If any change counted,
+            # a data transfer that keeps starting over would never time out.
+            if cause not in seen or is_working(inputs):
+                seen.add(cause)
+                deadline = time.monotonic() + self.timeout_s
+            if time.monotonic() > deadline:
+                raise OperationError(
+                    f"no progress for {self.timeout_s:g} s: {cause}", "see `hamgr status`"
+                )
+            return cause
+
+        self.poll(watched, math.inf)
 
     def poll(self, obstacle: Obstacle, within_s: float) -> str:
         """Within a step, wait until there is no obstacle. Return the one that remains, or ""."""

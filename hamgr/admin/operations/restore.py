@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 from hamgr.admin import backups
-from hamgr.admin.operations.execution import Obstacle, OperationAttempt, OperationError
+from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import Procedure, standby_nodes, started_group
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import DatabaseClient, DatabaseError
@@ -80,7 +80,7 @@ class RestoreDatabase(Procedure, frozen=True):
         if has_backups:
             run.step(
                 "taking a new backup",
-                lambda: self._wait(run, self._missing_backup, self._is_backing_up),
+                lambda: run.await_progress(self._missing_backup, self._is_backing_up),
             )
         absent = [m.node for m in self._members(run.inputs()) if m.state in (None, State.STOPPED)]
         return f"; {', '.join(absent)} will be rebuilt on return" if absent else ""
@@ -135,7 +135,7 @@ class RestoreDatabase(Procedure, frozen=True):
             return "; ".join(filter(None, (blocked, missing)))
 
         def wait() -> str:
-            self._wait(run, obstacle)
+            run.await_progress(obstacle)
             inputs = run.inputs()
             if len(self._members(inputs)) == 1 or self._has_copy(inputs):
                 return ""
@@ -226,19 +226,6 @@ class RestoreDatabase(Procedure, frozen=True):
         run.poll(obstacle, math.inf)
         return state
 
-    def _wait(
-        self,
-        run: OperationAttempt,
-        obstacle: Obstacle,
-        is_working: Callable[[StatusInputs], bool] = lambda _: False,
-    ) -> None:
-        """Wait for work of any length. The operation's timeout limits the time without progress."""
-        seen: set[str] = set()
-        while remaining := run.poll(obstacle, run.timeout_s):
-            if remaining in seen and not is_working(run.inputs()):
-                raise OperationError(f"no progress for {run.timeout_s:g} s: {remaining}")
-            seen.add(remaining)
-
     def _await_replicas(self, run: OperationAttempt) -> None:
         """Wait for all replicas, and report the progress of the copy that is furthest behind."""
         copies = _Copies()
@@ -247,7 +234,7 @@ class RestoreDatabase(Procedure, frozen=True):
             run.progress = min(copies.measure(self._members(inputs)), key=_share, default=None)
             return self._missing_replica(inputs)
 
-        self._wait(run, obstacle)
+        run.await_progress(obstacle)
 
     def _has_copy(self, inputs: StatusInputs) -> bool:
         return any(member.state is State.STREAMING for member in self._members(inputs))

@@ -6,7 +6,6 @@ and database primaries. An *idle* node is in the configuration, but has no vote 
 the list of voters.
 """
 
-import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -133,7 +132,7 @@ class MemberActions:
             return self._absent_node(inputs) or self._copying(inputs)
 
         if stored.copy_only:
-            self._await_progress(obstacle)
+            self.run.await_progress(obstacle)
 
     def abandon_copies(self) -> None:
         """Undo `add_members`, so that the new nodes stop receiving data.
@@ -299,32 +298,10 @@ class MemberActions:
 
         Return the reason why the application needs a restart, or "" if it needs none.
         """
-        self._await_progress(lambda _: "; ".join(self._missing_files(app)))
+        self.run.await_progress(lambda _: "; ".join(self._missing_files(app)))
         inputs = self.run.inputs()
         is_outdated = any(each.needs_restart for each in reports(inputs, app.name).values())
         return self._unshared(app, inputs) or ("it has new settings" if is_outdated else "")
-
-    def _await_progress(self, obstacle: Callable[[StatusInputs], str]) -> None:
-        """Call `obstacle` until it returns "". Any other result is a reason to keep waiting.
-
-        A reason not seen before counts as progress. Raise OperationError after `run.timeout_s`
-        seconds without progress.
-        """
-        seen: set[str] = set()
-        deadline = math.inf
-
-        def watched(inputs: StatusInputs) -> str:
-            nonlocal deadline
-            # Extend the deadline only for a reason that has never been seen. If any change counted,
-            # a data transfer that keeps starting over would never time out.
-            if (cause := obstacle(inputs)) not in seen:
-                seen.add(cause)
-                deadline = time.monotonic() + self.run.timeout_s
-            if time.monotonic() > deadline:
-                raise OperationError(f"no progress for {self.run.timeout_s:g} s: {cause}")
-            return cause
-
-        self.run.poll(watched, math.inf)
 
     def _absent_node(self, inputs: StatusInputs) -> str:
         causes = ((node, absence(inputs.agents.get(node))) for node in self._config().node)

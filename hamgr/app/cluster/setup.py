@@ -26,6 +26,7 @@ from hamgr.app import edits
 from hamgr.app.cluster.checks import reports, running_on
 from hamgr.app.health import check_server
 from hamgr.app.secrets import secrets_key
+from hamgr.client.database import describe
 from hamgr.config.apps.application import GROUP_SUFFIXES, Application
 from hamgr.config.apps.table import RUNNING, TESTED
 from hamgr.config.revisions import split_header
@@ -273,16 +274,15 @@ class SetupActions:
             groups = (each for each in build_status(inputs).groups if each.name == group)
             rows = (row for each in groups for row in each.services if row.role)
             late = {row.node for row in rows if row.problem or row.state not in RUNNING_STATES}
-            return f"the database has no copy on {', '.join(sorted(late))} yet" if late else ""
+            if not late:
+                return ""
+            summaries = inputs.agent.databases.get(group, {}).values() if inputs.agent else ()
+            members = (each for summary in summaries for each in summary.members)
+            states = (f"{each.node} is {describe(each)}" for each in members if each.node in late)
+            cause = f"the database has no copy on {', '.join(sorted(late))} yet"
+            return "; ".join((cause, *states))
 
-        before = None
-        while cause := self.run.poll(obstacle, self.run.timeout_s):
-            status = self.run.inputs().agent
-            summaries = status.databases.get(group, {}).values() if status else ()
-            copied = [each.parsed.copy_progress for one in summaries for each in one.members]
-            if copied == before or not any(copied):
-                raise OperationError(cause, "see `hamgr database status`")
-            before = copied
+        self.run.await_progress(obstacle)
 
     def await_no_problem(self) -> None:
         """Wait until the status shows no problem of the application, or SETTLE_S has passed."""
