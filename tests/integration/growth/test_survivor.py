@@ -51,6 +51,13 @@ def force_database(node: Node) -> None:
     node.run(f"{command} --yes")
 
 
+def is_backup_excluded(node: Node) -> bool:
+    """Try a backup, which must fail. Return False if its group does not run yet."""
+    backup = node.attempt("hamgr job run crm-backup/files")
+    assert backup.returncode, "a former node has added to the survivor's backups"
+    return "another site" in backup.stdout + backup.stderr
+
+
 def replace_machines(app: App, nodes: list[Node]) -> None:
     site = app.cluster.site
     for node in nodes:
@@ -81,8 +88,7 @@ def test_survivor_serves_excludes_the_former_nodes_and_grows_again(app: App):
         "a refusal",
         400,
     )
-    backup = lost[0].attempt("hamgr job run crm-backup/files")
-    assert backup.returncode and "another site" in backup.stdout + backup.stderr
+    wait_for(lambda: is_backup_excluded(lost[0]), "the repository's refusal", 400)
 
     site.heal()
     site.each(await_retirement, lost)
