@@ -170,6 +170,16 @@ class Restic:
             self.run("forget", "--quiet", *ids[start : start + 1000], timeout_s=None)
         self.run("prune", "--quiet", *prune_options, timeout_s=None)
 
+    def prune(self, *options: str) -> bool:
+        """Delete data that no snapshot needs. Return whether any was. Raises LockedRepository."""
+
+        def packs() -> set[str]:
+            return {*self.run("list", "packs", "--no-lock", "--quiet").split()}
+
+        before = packs()
+        self.run("prune", "--quiet", *options, timeout_s=None)
+        return bool(before - packs())
+
     def remove_stale_locks(self) -> None:
         """Remove the locks of processes that were killed, or whose machine has failed."""
         self._execute(("unlock",))

@@ -43,6 +43,14 @@ def test_a_missing_repository_and_a_wrong_key_are_told_apart(restic: Restic) -> 
         replace(restic, secrets={"encryption_key_file": "wrong"}).snapshots()
 
 
+def test_pruning_reports_when_nothing_is_left_to_remove(restic: Restic) -> None:
+    restic.create()
+    for content in (b"expired", b"kept"):
+        restic.run("backup", "--stdin", stdin=content)
+    restic.run("forget", restic.snapshots()[0].id)
+    assert [restic.prune("--max-repack-size=1G") for _ in range(2)] == [True, False]
+
+
 def test_an_exclusive_lock_is_removed_once_nothing_renews_it(
     restic: Restic, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -154,8 +154,10 @@ class LogArchive:
                 )
 
     @asynccontextmanager
-    async def locked(self) -> AsyncIterator[None]:
-        """Exclude this node's other writers of logs."""
+    async def locked(self, *, after_others: bool = False) -> AsyncIterator[None]:
+        """Exclude this node's other writers of logs. `after_others` lets a waiting one pass."""
+        if after_others:
+            await asyncio.sleep(2 * _POLL_S)
         with open(self.settings.run_directory / "archive-lock", "w") as lock:  # noqa: ASYNC230
             while True:
                 with suppress(BlockingIOError):

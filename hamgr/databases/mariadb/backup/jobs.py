@@ -43,6 +43,8 @@ _BEATS = "SELECT beats FROM hamgr.heartbeat"
 _DONOR = "SHOW GLOBAL STATUS WHERE variable_name = 'wsrep_local_state' AND value = '2'"
 _REPEAT_AFTER_S = 15.0
 """Schema changes come in series, such as an installation or a migration."""
+_REPACK = "--max-repack-size=1G"
+"""Limits how much data restic rewrites at a time, because no logs can be archived meanwhile."""
 
 
 async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progress) -> str:
@@ -79,7 +81,7 @@ async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progr
     shrinkage = await _expire(archive, content)
     try:
         # Block uploads: the check would report a concurrent snapshot as damaged.
-        async with archive.locked():
+        async with archive.locked(after_others=True):
             await archive.run("check", "--no-lock", "--with-cache", "--quiet", timeout_s=None)
     except ResticError as error:
         remedy = "set another backup.stanza, because new backups would share the damaged data"
@@ -174,12 +176,25 @@ async def _expire(
         since = -math.inf
         if shrinkage is None:
             since = job.retention_start(archive.table, (each.time for each in catalog.backups), now)
-        if expired := [each.id for each in catalog.expired(since, now, archive.table.point_days)]:
-            # Leave the expiry to a later run if the repository is locked: the lock of a failed
-            # writer lasts half an hour.
-            with suppress(LockedRepository):
-                await run_blocking(lambda: archive.restic.remove(expired))
+        expired = [each.id for each in catalog.expired(since, now, archive.table.point_days)]
+        if not expired:
+            return shrinkage
+        try:
+            await run_blocking(lambda: archive.restic.remove(expired, _REPACK))
+        except LockedRepository:
+            # Leave the expiry to a later run: the lock of a failed writer lasts half an hour.
+            return shrinkage
+    with suppress(LockedRepository):
+        await _finish_pruning(archive)
     return shrinkage
+
+
+async def _finish_pruning(archive: LogArchive) -> None:
+    """Remove the remaining unused data in portions, between which the logs are archived."""
+    has_pruned = True
+    while has_pruned:
+        async with archive.locked(after_others=True):
+            has_pruned = await run_blocking(lambda: archive.restic.prune(_REPACK))
 
 
 async def drill(archive: LogArchive, progress: Progress) -> str:
