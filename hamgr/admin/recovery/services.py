@@ -3,6 +3,8 @@
 The functions raise HamgrError.
 """
 
+import math
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -16,7 +18,7 @@ from hamgr.client.status import evaluated_status
 from hamgr.config.apps.application import FILES_JOB
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
-from hamgr.model.database.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
+from hamgr.model.database.backups import BACKUP_ERROR, BACKUP_JOB, RECOVERABLE_UNTIL
 from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.state import State
 from hamgr.model.errors import HamgrError
@@ -41,7 +43,8 @@ def start(
 def take_over_backups(config: Config, run_dir: Path, timeout_s: float, progress: Progress) -> None:
     """Wait until each repository has an entry of this node, which excludes the former nodes."""
     # The files can follow only a database that the repository has accepted (rule 28.10).
-    _wait(partial(_backup_obstacles, config, run_dir), timeout_s, progress)
+    obstacles = partial(_backup_obstacles, config, run_dir)
+    _wait(obstacles, timeout_s, progress, partial(_is_backing_up, run_dir))
     stopped = _stopped_groups(agent.status(run_dir))
     for app in config.applications.values():
         group = app.group("backup")
@@ -54,11 +57,22 @@ def take_over_backups(config: Config, run_dir: Path, timeout_s: float, progress:
                 )
 
 
-def _wait(obstacles: Callable[[], Iterator[str]], timeout_s: float, progress: Progress) -> None:
+def _wait(
+    obstacles: Callable[[], Iterator[str]],
+    timeout_s: float,
+    progress: Progress,
+    is_working: Callable[[], bool] = lambda: False,
+) -> None:
+    """Wait until there is no obstacle. The time in which `is_working` is true does not count."""
     shown = ""
-    for _ in attempts(timeout_s, _POLL_S):
+    polled_at = time.monotonic()
+    deadline = polled_at + timeout_s
+    for _ in attempts(math.inf, _POLL_S):
+        now = time.monotonic()
         try:
             found = [*obstacles()]
+            if is_working():
+                deadline += now - polled_at
         except AgentError as error:
             found = [f"the agent: {error}"]
         if not found:
@@ -66,6 +80,9 @@ def _wait(obstacles: Callable[[], Iterator[str]], timeout_s: float, progress: Pr
         if found[0] != shown:
             shown = found[0]
             progress(f"waiting for {shown}")
+        if now >= deadline:
+            break
+        polled_at = now
     raise HamgrError(
         f"still waiting for {shown}", f"see `hamgr status` and {GUIDE}, and repeat this command"
     )
@@ -109,6 +126,16 @@ def _backup_obstacles(config: Config, run_dir: Path) -> Iterator[str]:
                 error = details.get(BACKUP_ERROR)
                 if error or not details.get(RECOVERABLE_UNTIL):
                     yield f"the backups of {database}" + (f": {error}" if error else "")
+
+
+def _is_backing_up(run_dir: Path) -> bool:
+    """Return whether a database's backup runs. It grows with the data, and has its own timeout."""
+    own = agent.status(run_dir)
+    for job in own.jobs:
+        names = map(BACKUP_JOB.format, own.databases.get(job.group, {}))
+        if job.name in names and any(run.state is RunState.RUNNING for run in job.runs):
+            return True
+    return False
 
 
 def _stopped_groups(status: AgentStatus) -> set[GroupName]:
