@@ -312,7 +312,11 @@ class MariadbServer(SelfElectingServer):
         )
 
     def transfer_details(self) -> dict[str, str]:
-        """Return the amounts of a running state transfer, if its size is known."""
+        """Return the progress of a running state transfer, as far as it is known."""
+        member = self.state
+        if (member.has_quorum or member.is_joining) and not member.is_ready:
+            # Applying what was committed during a long copy can outlast an operation's timeout.
+            return {"copy_progress": f"caught up to transaction {member.committed}"}
         if not (self._seen.is_copying and self._source_mb):
             return {}
         return copy_details(self._copied_bytes, self._source_mb << 20)

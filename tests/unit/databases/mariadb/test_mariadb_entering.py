@@ -12,11 +12,14 @@ from hamgr.databases.bootstrap.membership import (
     BootstrapReport,
     BootstrapStep,
 )
+from hamgr.databases.mariadb import state
 from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition
 from hamgr.databases.mariadb.server import MariadbServer
+from hamgr.databases.mariadb.state import GaleraState
 from hamgr.databases.promotion.model import Policy
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError
+from hamgr.model.database.details import Details
 
 pytestmark = pytest.mark.quick
 
@@ -76,3 +79,20 @@ def test_copy_without_the_files_of_a_system_table_is_discarded_twice(server):
         assert previous.exists() and not definition.exists()
     asyncio.run(server.enter(step))
     assert definition.exists()
+
+
+def test_joiner_shows_progress_while_it_applies_what_was_committed_during_its_copy(
+    server, monkeypatch
+):
+    """Operations wait only for a member whose description changes."""
+    server.outside_pid = lambda: 0
+    server.command_line = lambda: ["--wsrep_on=ON"]
+    server._observer = Mock(threads=list)
+
+    def shown(committed):
+        joiner = GaleraState(has_quorum=True, committed=committed)
+        monkeypatch.setattr(state, "update", lambda *_: joiner)
+        problem = server.observe().problem
+        return Details.parse(server.transfer_details()).copy_progress or problem
+
+    assert shown(10) == shown(10) != shown(20)
