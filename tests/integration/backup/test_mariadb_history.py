@@ -2,13 +2,16 @@
 
 import asyncio
 import subprocess
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
+from hamgr.databases.mariadb.backup import jobs
 from hamgr.databases.mariadb.backup.archive import RESTORED
 from hamgr.databases.mariadb.backup.rows import count_rows, count_table
 from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition
@@ -18,6 +21,7 @@ from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementErro
 from hamgr.databases.promotion.model import Policy
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError
+from hamgr.databases.self_electing.server import START_S
 from hamgr.model.retention import ACCEPT_DELETION
 from tests.integration.backup import mariadb_server
 from tests.integration.backup.mariadb_server import Writer
@@ -137,3 +141,37 @@ def test_schema_change_waits_for_the_lock_of_a_backup(writer: Writer) -> None:
         with suppress(MariadbStatementError):
             writer.query("CREATE TABLE crm.added (n int PRIMARY KEY)")
     expect(writer.session.query("SHOW TABLES FROM crm LIKE 'added'"), "the table exists")
+
+
+def test_long_backup_gives_way_to_a_state_transfer(writer: Writer, monkeypatch) -> None:
+    """Two sessions hold the lock like the first copy of a large database, and like the transfer."""
+    has_lock, has_transferred = threading.Event(), threading.Event()
+
+    async def execute(*argv, execute=jobs.execute, **options):
+        if "--backup" in argv and not has_lock.is_set():
+            with closing(MariadbSession(writer.settings)) as copy:
+                copy.query("BACKUP STAGE START")
+                has_lock.set()
+                while not has_transferred.is_set():  # noqa: ASYNC110
+                    await asyncio.sleep(0.1)
+        return await execute(*argv, **options)
+
+    def transfer() -> None:
+        try:
+            assert has_lock.wait(120)
+            with closing(MariadbSession(writer.settings, None, is_local=False)) as donor:
+                donor.query("SET lock_wait_timeout = %s", int(START_S))
+                donor.query("SET GLOBAL wsrep_desync = ON")
+                donor.query("BACKUP STAGE START")
+                donor.query("BACKUP STAGE END")
+                donor.query("SET GLOBAL wsrep_desync = OFF")
+        finally:
+            has_transferred.set()
+
+    monkeypatch.setattr(jobs, "execute", execute)
+    monkeypatch.setattr(jobs, "_REPEAT_AFTER_S", 0)
+    with ThreadPoolExecutor() as pool:
+        transferred = pool.submit(transfer)
+        writer.back_up(0)
+        transferred.result()
+    assert writer.backups() == 1

@@ -8,9 +8,10 @@ import asyncio
 import math
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any
 
 from msgspec import json
 from msgspec.structs import replace
@@ -34,6 +35,7 @@ from hamgr.databases.mariadb.backup.rows import count_rows
 from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.mariadb.schema_lock import with_schema_lock
 from hamgr.databases.mariadb.session import MariadbSession
+from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model import retention
@@ -41,6 +43,10 @@ from hamgr.model import retention
 _PROGRAM = "mariadb-backup"
 _BEATS = "SELECT beats FROM hamgr.heartbeat"
 _DONOR = "SHOW GLOBAL STATUS WHERE variable_name = 'wsrep_local_state' AND value = '2'"
+_BEGIN_BACKUP = "BACKUP STAGE START"
+_QUEUED_MAX_S = 10
+"""How long a state transfer waits for a backup. That of a small database ends within this time."""
+_POLL_S = 2.0
 _REPEAT_AFTER_S = 15.0
 """Schema changes come in series, such as an installation or a migration."""
 _REPACK = "--max-repack-size=1G"
@@ -113,10 +119,17 @@ async def _store_backup(
         ),
     )
     reserve = copy_reserve(directory)
-    while not await copy_safely(archive, lambda: keeping_free(reserve, [directory], run(*copy))):
-        progress("the schema has changed while a member was joining; copying again")
-        await run_blocking(lambda: remove_tree(directory / DATA))
+
+    async def attempt() -> bool:
+        return await copy_safely(archive, lambda: keeping_free(reserve, [directory], run(*copy)))
+
+    # Give way only once. A member whose full copies keep failing would otherwise prevent backups.
+    is_usable = await _give_way_to_state_transfer(archive, attempt())
+    while not is_usable:
+        progress("a joining member has disturbed the backup; copying again")
         await asyncio.sleep(_REPEAT_AFTER_S)
+        await run_blocking(lambda: remove_tree(directory / DATA))
+        is_usable = await attempt()
     # Include the logs up to a new marker in the backup. All members log that marker, so the logs of
     # any member can continue the backup from there.
     _, entry = await archive.store_logs(is_final=True)
@@ -136,6 +149,32 @@ async def _store_backup(
     encoded = json.encode(content).decode() if content else ""
     await archive.store(replace(entry, start="", size=size, content=encoded), directory)
     return entry.label
+
+
+async def _give_way_to_state_transfer(archive: LogArchive, copy: Coroutine[Any, Any, bool]) -> bool:
+    """Return the result of `copy`, or cancel it and return False if a state transfer waits.
+
+    A server admits one mariadb-backup at a time. The joining member would receive nothing until the
+    end of this copy, and be killed again and again for its lack of progress (rule M26).
+    """
+    task = asyncio.create_task(copy)
+    try:
+        while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
+            with suppress(ServerError):  # The copy fails by itself if the server has.
+                if await run_blocking(lambda: _is_state_transfer_queued(archive.settings)):
+                    return False
+        return task.result()
+    finally:
+        if task.cancel():
+            await asyncio.wait([task])
+
+
+def _is_state_transfer_queued(settings: MariadbSettings) -> bool:
+    with closing(MariadbSession(settings)) as session:
+        if not session.query(_DONOR):
+            return False
+        waits = (each.seconds for each in session.threads() if each.statement == _BEGIN_BACKUP)
+        return max(waits, default=0) >= _QUEUED_MAX_S
 
 
 async def copy_safely(archive: LogArchive, copy: Callable[[], Awaitable[None]]) -> bool:
