@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -18,6 +18,7 @@ from hamgr.databases.mariadb.schema_lock import schema_lock
 from hamgr.databases.mariadb.settings import MariadbSettings
 
 _READER = "hamgr_query"
+_CHECKPOINTS_S = 10
 _DATABASES = (
     "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT IN "
     "('mysql', 'sys', 'information_schema', 'performance_schema', 'hamgr');"
@@ -168,7 +169,13 @@ class LocalMariadb(LocalServer):
         return replace(adoption, max_connections=int(connections), cache_mib=int(cache) >> 20)
 
     def prepare_restart(self) -> None:
-        """Do nothing: MariaDB has no statement that writes a checkpoint."""
+        # Ignore an error, because only recent releases have the variable. The server repeats the
+        # checkpoint while clients write, and tests the time limit only between two of them.
+        with suppress(AppError):
+            self.sql(
+                f"SET max_statement_time = {_CHECKPOINTS_S}; "
+                "SET GLOBAL innodb_log_checkpoint_now = ON;"
+            )
 
     def undo_adoption(self) -> None:
         """Do nothing: hamgr configures MariaDB on its command line, so no file needs restoring."""

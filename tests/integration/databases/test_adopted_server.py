@@ -434,3 +434,20 @@ def test_rotation_ends_sessions(
     log_in("third")
     assert not problems_of_setup("third") and sessions() == 2
     server.lock_own_logins()
+
+
+@pytest.mark.nightly
+def test_mariadb_writes_a_checkpoint_before_its_restart(mariadb: LocalServer, stack: ExitStack):
+    """Its shutdown would otherwise write the changed pages of a large cache while users wait."""
+
+    def position(name: str) -> int:
+        return int(mariadb.sql(f"SHOW GLOBAL STATUS LIKE 'innodb_lsn_{name}';").split()[1])
+
+    mariadb.sql("CREATE TABLE old_db.t AS SELECT 0 AS n;")
+    load = "WHILE 1 DO UPDATE old_db.t SET n = n + 1; DO SLEEP(0.01); END WHILE"
+    client = ("mariadb", "--no-defaults", f"--socket={mariadb.settings.socket}", "--user=daemon")
+    start(stack, *client, "--delimiter=//", f"--execute={load}", user="daemon")
+    wait_for(lambda: mariadb.sql("SELECT n FROM old_db.t WHERE n > 0;"), "the writes")
+    written = position("current")
+    mariadb.prepare_restart()
+    assert position("last_checkpoint") >= written
