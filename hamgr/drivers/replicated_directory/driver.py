@@ -67,6 +67,7 @@ from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName, ServiceAction
 from hamgr.options.constraints import ABSOLUTE_PATH, UNPRIVILEGED_PORT, Pattern
 from hamgr.options.issues import Issues
+from hamgr.options.times import format_time
 from hamgr.ports import ServiceDetails
 
 log = logging.getLogger(__name__)
@@ -622,10 +623,14 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
 
     async def _mark(self, request: RepairRequest) -> None:
         """Set the marks. A failure is only logged, because it must not keep a copy stopped."""
+        assert request.marks is not None
+        node, since = request.marks
+        path = request.volume.path
+        log.info("listing the changes of %s since %s for %s", path, format_time(since), node)
         file = request.volume.run_file("marks.json")
         # Set no timeout: the command reads the time of every file, however many there are.
         if not (result := await self._run_repair(request, file, timeout_s=math.inf)).ok:
-            log.warning("cannot list the changes of %s: %s", request.volume.path, result.reason)
+            log.warning("cannot list the changes of %s: %s", path, result.reason)
 
     def _notice_transfers(self, directory: _Directory, state: DiskState) -> None:
         """Begin to serve the transfers if they have changed since the last time."""
