@@ -75,6 +75,15 @@ class NodeCalls:
         with suppress(AgentError):
             jobs.start(self.run.run_dir, self._backups, FILES_JOB, (ALLOW_EMPTY,))
 
+    def record_version(self) -> None:
+        """Like `begin_backup`, after a change of the software that has left the data alone.
+
+        A restore takes the version of a time from the preceding backup. Without a new one, it would
+        refuse the times up to the next scheduled backup as those of another version.
+        """
+        with suppress(AgentError):
+            jobs.start(self.run.run_dir, self._backups, FILES_JOB, ())
+
     def backup_s(self) -> float:
         """Return the seconds that the last backup of the files took, or 0."""
         rows = job_rows(self.run.inputs())
