@@ -73,6 +73,8 @@ class CopyReport(Struct, frozen=True, kw_only=True):
     """The nodes to which its mount writes, or will write. Empty if that is unknown."""
     has_backlog: bool = False
     """Its copy has changes that another one lacks."""
+    is_seeding: bool = False
+    """Its new copy is receiving the files in bulk, and cannot be healed until that has ended."""
     rounds: dict[str, int] = {}
     reached: tuple[NodeName, ...] = ()
     """The hosts whose bricks answer its mount."""

@@ -423,6 +423,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             is_behind = any(each.has_backlog for each in reports.values())
             is_behind |= directory.has_backlog
             is_behind &= {*volume.hosts} - reports.keys() == {volume.node}
+            # A seed explains the backlog, and the scans would compete with it for the disks.
+            is_behind &= not any(each.is_seeding for each in reports.values())
             is_behind &= bool(directory.outcome and directory.outcome.is_running)
             is_managed = directory.service.group not in self.context.topology().maintenance
             if was_behind and is_behind and is_managed:
@@ -515,6 +517,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             copy=outcome.copy,
             hosts=hosts,
             has_backlog=directory.has_backlog,
+            is_seeding=outcome.is_seeding,
             rounds=directory.rounds,
             reached=tuple(node for node, is_up in directory.connected.items() if is_up),
             request=directory.token if needs_marks else "",

@@ -40,6 +40,8 @@ class ReturningNode:
     def __init__(self, directory, comparison):
         self.events = []
         self.online = (*"abc",)
+        self.is_other_seeding = False
+        self.has_started = asyncio.Event()
         self._comparison = comparison
         self._report = CopyReport()
         self._is_finished = asyncio.Event()
@@ -74,7 +76,12 @@ class ReturningNode:
             self._is_finished.set()
 
     def _get(self, node, *_):
-        report = CopyReport(reached=(*"bc",), answered=(self._report.request,), has_backlog=True)
+        report = CopyReport(
+            reached=(*"bc",),
+            answered=(self._report.request,),
+            has_backlog=True,
+            is_seeding=self.is_other_seeding and node == "c",
+        )
         return json.encode(report).decode()
 
     def _set(self, node, name, value, lifetime):
@@ -99,6 +106,7 @@ class ReturningNode:
     def _repair(self, file):
         if not json.decode(file.read_bytes(), type=repair.RepairRequest).awaits_marks:
             self._note("start")
+            self.has_started.set()
         copy = Copy(id="a", owner=1, has_joined=True)
         outcome = repair.RepairOutcome(copy=copy, is_running="start" in self.events)
         file.write_bytes(json.encode(outcome))
@@ -112,6 +120,12 @@ class ReturningNode:
         return CommandResult(int(self._comparison == "fails"))
 
 
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    for name in ("CHECK_S", "_STEP_S", "_BACKLOG_S"):
+        monkeypatch.setattr(driver, name, 0.01)
+
+
 @pytest.mark.parametrize(
     "comparison, expected",
     [
@@ -120,9 +134,21 @@ class ReturningNode:
         ("hangs", ["marks", "start"]),
     ],
 )
-def test_brick_starts_after_all_marks_unless_another_node_fails(
-    comparison, expected, tmp_path, monkeypatch
-):
-    for name in ("CHECK_S", "_STEP_S", "_BACKLOG_S"):
-        monkeypatch.setattr(driver, name, 0.01)
+def test_brick_starts_after_all_marks_unless_another_node_fails(comparison, expected, tmp_path):
     assert asyncio.run(ReturningNode(tmp_path, comparison).run_until(expected[-1])) == expected
+
+
+def test_backlog_causes_no_scan_until_a_seed_has_ended(tmp_path):
+    node = ReturningNode(tmp_path, "succeeds")
+    node.is_other_seeding = True
+
+    async def scenario():
+        running = asyncio.create_task(node.run_until("handles"))
+        await asyncio.wait_for(node.has_started.wait(), 60)
+        for _ in range(20):  # The driver looks at the backlogs as often.
+            await asyncio.sleep(driver._BACKLOG_S)
+        assert "handles" not in node.events
+        node.is_other_seeding = False
+        await running
+
+    asyncio.run(scenario())
