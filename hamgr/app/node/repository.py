@@ -500,9 +500,7 @@ class AppRepository:
 
     def size(self, point: RestorePoint) -> tuple[int, int]:
         """Return about how many files and bytes a restore writes."""
-        if point.base is None:
-            return 0, 0
-        size = decoded(self.restic.run("stats", "--no-lock", "--json", point.base.id), _Size)
+        size = self._statistics(point, "restore-size")
         return size.total_file_count, size.total_size
 
     def stored_bytes(self, point: RestorePoint) -> int:
@@ -510,10 +508,14 @@ class AppRepository:
 
         This includes the data that it shares with other snapshots.
         """
+        return self._statistics(point, "raw-data").total_size
+
+    def _statistics(self, point: RestorePoint, mode: str) -> _Size:
         if point.base is None:
-            return 0
-        text = self.restic.run("stats", "--no-lock", "--json", "--mode=raw-data", point.base.id)
-        return decoded(text, _Size).total_size
+            return _Size()
+        command = ("stats", "--no-lock", "--json", f"--mode={mode}", point.base.id)
+        # Set no time limit, because restic reads every directory of the snapshot.
+        return decoded(self.restic.run(*command, timeout_s=None), _Size)
 
     def entries(self, snapshot: str, *paths: str) -> Iterator[SavedEntry]:
         """Yield all entries of a snapshot, or only the entries below the absolute `paths`."""

@@ -1,13 +1,15 @@
-"""Which directories can be a repository, and which restored files the drill compares."""
+"""Which directories can be a repository, how it is measured, and what the drill compares."""
 
+import os
 from pathlib import Path
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from hamgr.adapters import restic
 from hamgr.app.node import drill
 from hamgr.app.node.drill import sample_files
-from hamgr.app.node.repository import require_mounted
+from hamgr.app.node.repository import AppRepository, RestorePoint, require_mounted
 from hamgr.app.secrets import AppError
 
 pytestmark = pytest.mark.quick
@@ -17,6 +19,19 @@ def test_a_directory_of_the_root_file_system_is_no_repository():
     require_mounted("/proc/sys")
     with pytest.raises(AppError):
         require_mounted("/etc")
+
+
+def test_the_size_of_a_large_backup_can_take_any_time(tmp_path, monkeypatch):
+    program = tmp_path / restic.PROGRAM
+    program.write_text("""#!/bin/sh\nsleep 0.3; echo '{"total_file_count":2,"total_size":7}'\n""")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setitem(restic.Restic._execute.__kwdefaults__, "timeout_s", 0.01)
+    backup = Mock(repository="/backups", secret_files={}, ca_file="", s3_endpoint="", s3_region="")
+    repository = AppRepository(backup, {})
+    point = RestorePoint(0, Mock(id="snapshot"))
+    assert repository.size(point) == (2, 7)
+    assert repository.stored_bytes(point) == 7
 
 
 def test_the_drill_does_not_follow_links(tmp_path):
