@@ -15,6 +15,7 @@ import signal
 import sqlite3
 import sys
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -42,8 +43,9 @@ class _Growth:
     def __init__(self, volume: Volume) -> None:
         self._volume = volume
         self._source = volume.directory / PLAIN
-        self._activity = "files"
+        self._activity = "files to count them"
         self._steps = 0
+        self._read_bytes = 0
         self._report_at = 0.0
 
     def run(self) -> None:
@@ -51,9 +53,10 @@ class _Growth:
         records = volume.directory / volumes.GROWTH
         files.make_directory(records)
         brick_format.set_synchronous(records, is_set=False)
+        file = records / "entries"
         with (
             marking.mounted(volume, "growth", volumes.mount_volfile(volume), marks=False) as mount,
-            closing(TreeCopy(self._source, mount, records / "entries", self._step)) as copy,
+            closing(TreeCopy(self._source, mount, file, self._step, self._read)) as copy,
         ):
             if copy.is_empty:
                 self._fill(copy, mount)
@@ -67,7 +70,8 @@ class _Growth:
         # The cleanup changes the stamp of each file, and frees space.
         if wait_while(lambda: plain.needs_cleanup(self._volume.directory), _CONNECT_S):
             raise OSError("the former copy is still being removed")
-        count = _examine(self._source)
+        count = _examine(self._source, self._step)
+        self._steps = 0
         self._activity = f"of {count} files"
         try:
             brick_format.require_tested_version()
@@ -84,6 +88,7 @@ class _Growth:
             plain.require_unmounted(self._source)
         began = time.monotonic()
         self._steps = 0
+        self._read_bytes = 0
         self._report_at = began + PASS_MAX_S
         copy.needs_scan |= bool(request) and copy.scan_s <= SCAN_MAX_S
         copy.update()
@@ -114,19 +119,29 @@ class _Growth:
 
     def _step(self) -> None:
         self._steps += 1
+        self._report_progress()
+
+    def _read(self, size: int) -> None:
+        self._read_bytes += size
+        self._report_progress()
+
+    def _report_progress(self) -> None:
+        """The operation fails if the text stays the same for long, even within one large file."""
         if time.monotonic() >= self._report_at:
             self._report_at = time.monotonic() + PASS_MAX_S
-            self._report(GrowthPhase.COPYING, f"has read {self._steps} {self._activity}")
+            detail = f"has read {self._steps} {self._activity} ({self._read_bytes >> 20} MiB)"
+            self._report(GrowthPhase.COPYING, detail)
 
     def _report(self, phase: GrowthPhase, detail: str) -> None:
         if not self._request():  # The agent would take another phase for a failed switch.
             growth_state.save(self._volume, GrowthProgress(phase, detail))
 
 
-def _examine(source: Path) -> int:
+def _examine(source: Path, on_step: Callable[[], None]) -> int:
     """Return the number of entries. Raises OSError unless all can be copied, and fit twice."""
     count = size = 0
     for path in entries(source, Path(), ()):
+        on_step()
         count += 1
         with suppress(OSError):
             size += (source / path).lstat().st_blocks * 512

@@ -14,7 +14,7 @@ import shutil
 import sqlite3
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -32,14 +32,23 @@ _TICK_S = 0.02
 
 
 class TreeCopy:
-    """Copies `source` to the mount `target`. `on_step` is called for each entry."""
+    """Copies `source` to the mount `target`.
+
+    `on_step` is called for each entry, and `on_read` with the length in bytes of each block read.
+    """
 
     def __init__(
-        self, source: Path, target: Path, records: Path, on_step: Callable[[], None]
+        self,
+        source: Path,
+        target: Path,
+        records: Path,
+        on_step: Callable[[], None],
+        on_read: Callable[[int], None],
     ) -> None:
         self._source = source
         self._target = target
         self._on_step = on_step
+        self._on_read = on_read
         self._records = sqlite3.connect(records, isolation_level=None)
         self._records.executescript(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; CREATE TABLE IF NOT EXISTS "
@@ -143,7 +152,12 @@ class TreeCopy:
                 for name in set(os.listdir(source)):
                     yield from self._items(path / name)
             elif stat.S_ISREG(status.st_mode):
-                yield from brick_format.content(source)
+                yield from self._content(source)
+
+    def _content(self, source: Path) -> Iterator[bytes]:
+        for block in brick_format.content(source):
+            self._on_read(len(block))
+            yield block
 
     def _update(self, path: Path, *, is_deep: bool, is_changed: bool = False) -> None:
         """Copy or remove an entry, and with `is_deep` all below it."""
@@ -193,7 +207,7 @@ class TreeCopy:
             if not is_kept:
                 brick_format.create_entry(bytes(target), entry)
             if stat.S_ISREG(entry.mode):
-                _copy_content(source, target)
+                _copy_content(self._content(source), target)
             for name in _users_attributes(target) - entry.attributes.keys() if is_kept else ():
                 os.removexattr(target, name)
             brick_format.set_metadata(bytes(target), entry)
@@ -275,12 +289,12 @@ def _entry(source: Path, path: Path, status: os.stat_result) -> BrickEntry:
     return brick_format.describe(source, name, len(path.parts), source.stat(), attributes)
 
 
-def _copy_content(source: Path, target: Path) -> None:
+def _copy_content(blocks: Iterable[bytes], target: Path) -> None:
     """Write only the blocks that differ, because a large log can change before every pass."""
     with open(os.open(target, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
         size = os.fstat(file.fileno()).st_size
         offset = 0
-        for block in brick_format.content(source):
+        for block in blocks:
             is_known = offset < size
             present = os.pread(file.fileno(), len(block), offset) if is_known else bytes(len(block))
             if present != block:

@@ -159,7 +159,7 @@ def test_what_the_copies_would_lose_is_refused(kind: str) -> None:
     with running_volume((), count=1) as (node,):
         top = plain_directory(node, 0)
         (top / "file").touch()
-        with closing(TreeCopy(top, node.mount, node.home / "records", Mock())) as copy:
+        with closing(TreeCopy(top, node.mount, node.home / "records", Mock(), Mock())) as copy:
             copy.update()
             if kind == "link":
                 os.link(top / "file", top / "other")
