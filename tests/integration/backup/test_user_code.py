@@ -106,3 +106,11 @@ def test_ordinary_uses_of_functions_are_converted_unchanged(machine: Machine):
         assert machine.sql(settings) == "{work_mem=5MB}"
     finally:
         machine.program("pg_ctl", "-D", machine.data, "stop")
+
+
+def test_database_with_thousands_of_tables_is_converted(machine: Machine):
+    """pg_dump locks all tables in one transaction, for which the server must have room."""
+    schema = """
+    DO $$ BEGIN FOR n IN 1..2000 LOOP EXECUTE format('CREATE TABLE t%s ()', n); END LOOP; END $$
+    """
+    assert not convert(machine, schema)

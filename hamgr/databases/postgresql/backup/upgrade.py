@@ -32,7 +32,9 @@ from hamgr.model.operation import StepProgress
 
 _INHERITED = (
     *("shared_preload_libraries", "dynamic_library_path", "maintenance_work_mem"),
-    *("max_locks_per_transaction", "max_prepared_transactions", "track_commit_timestamp"),
+    # These three determine the size of the lock table, and pg_dump locks all tables at once.
+    *("max_connections", "max_locks_per_transaction", "max_prepared_transactions"),
+    "track_commit_timestamp",
 )
 _OWN_FILES = ("pg_", "postmaster.", "backup_", "hamgr.", "current_logfiles", "log", "lost+found")
 """The beginnings of the names in a data directory that are not the operator's."""
@@ -51,8 +53,6 @@ class Conversion:
         self._old = files.layout.sibling(rebuild.UNCONVERTED)
         self._new = files.layout.staging
         self._parameters: dict[str, object] = {**ISOLATED, "wal_log_hints": "on", "fsync": "off"}
-        # Keep this low, because the next start takes the recorded value as a minimum.
-        self._parameters["max_connections"] = 10
         self._wal_directory: Path | None = None
 
     async def check(self) -> None:
