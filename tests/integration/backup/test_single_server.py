@@ -744,6 +744,22 @@ async def test_recovery_preloads_the_libraries_that_are_installed(machine: Backe
 
 
 @in_event_loop
+async def test_copy_has_room_for_as_many_locks_as_the_database(machine: BackedUp) -> None:
+    """A rehearsed migration can lock every table and index in one transaction."""
+    place = machine.base / "copy"
+    machine.parameters |= {"max_connections": 150, "max_locks_per_transaction": 256}
+    locking = "SELECT count(pg_advisory_xact_lock(n)) FROM generate_series(1, 40000) AS n"
+    async with machine.backed_up():
+        machine.query(locking)
+        await machine.result(TaskKind.COPY, directory=str(place), port=5433)
+        machine.program("pg_ctl", "start", "-D", place, "-l", place / "log")
+        try:
+            assert machine.query(locking, port=5433) == ["40000"]
+        finally:
+            machine.program("pg_ctl", "stop", "-D", place)
+
+
+@in_event_loop
 async def test_replica_reports_that_it_cannot_use_the_repository(machine: BackedUp) -> None:
     async def expect_warning(is_expected: bool) -> None:
         assert (await machine.act("monitor")).ok

@@ -276,7 +276,8 @@ class PostgresBackups:
         sockets = directory if task.serves_app else layout.sockets
         address = {"port": task.port, "unix_socket_directories": sockets}
         address |= {"listen_addresses": "127.0.0.1"} if task.serves_app else {}
-        recoveries.configure_server(files, directory, data, {**recovery.parameters, **address})
+        parameters = {**recovery.parameters, **recovery.lock_limits, **address}
+        recoveries.configure_server(files, directory, data, parameters)
         return TaskResult(
             start_command=(str(recovery.catalog.programs / "postgres"), "-D", str(directory)),
             ready_command=("grep", "-q", "^ready", str(data / "postmaster.pid")),
