@@ -176,6 +176,23 @@ class Follower:
         keep = self._may_be_only_copy(primary.system, primary.history)
         return Fetch(primary.node, reason, keep, is_ambiguous=self._copy_reason == _AMBIGUOUS)
 
+    def may_continue_copy(self, now: Instant) -> bool:
+        """Return whether the copy in progress is still useful, and delays no failover.
+
+        A copy can take hours, and cannot be resumed. It therefore outlasts a gap in its source's
+        reports, as during a restart of that worker, and fails by itself if the source has failed.
+        """
+        local = self._local
+        source = self._rebuild_from
+        if local.primary(now) is not None:
+            return True
+        if source is None or source.promised != local.stored.promised:
+            return False
+        # A candidate may need this member's position, which it does not observe during a copy.
+        if local.stored.data is Data.VALID and not local.is_replaced:
+            return False
+        return all(peer.node != source.node for peer in local.peers(now))
+
     def _find_copy_reason(self, primary: PromotionReport, now: Instant) -> str | None:
         local = self._local
         if self.reinitialize:

@@ -211,7 +211,7 @@ class Member:
         if isinstance(action, Convert):
             return self._restore is None or self._restore.is_abandoned
         if isinstance(action, Fetch):
-            return self.goal is not Goal.REPLICA or self.local.primary(now) is None
+            return self.goal is not Goal.REPLICA or not self.follower.may_continue_copy(now)
         is_stopping = self.goal is Goal.STOPPED and now >= self._repair_began + REWIND_GRACE
         return isinstance(action, Rewind) and is_stopping
 
