@@ -139,7 +139,12 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
             return
         self.state.may_have_new_files = True
         self.save()
-        self.state.file_notes = self.cluster.nodes.call(tasks.ReplaceFiles(self._files))
+        task = tasks.ReplaceFiles(self._files)
+        self.state.file_notes = self.cluster.nodes.call(task, self._keep_staged_database)
+
+    def _keep_staged_database(self) -> None:
+        if self.state.db_request and not self.state.has_new_database:
+            self.cluster.database.keep_staged(self.state.db_request)
 
     def revert_local_code(self) -> None:
         """Set aside the code that the application has put on the nodes since the restored time."""

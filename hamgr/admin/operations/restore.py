@@ -105,6 +105,12 @@ class RestoreDatabase(Procedure, frozen=True):
             if error := backups.send(database, self.node, self._task(is_held=True)).error:
                 raise OperationError(error)
 
+    def keep_staged(self, run: OperationAttempt) -> None:
+        """Keep the member from discarding the result of `stage`. `install` reports any error."""
+        database = DatabaseClient(run.run_dir, self.group, self.service)
+        with suppress(DatabaseError, AgentDown, AgentRefused):
+            backups.send(database, self.node, Task(kind=TaskKind.POLL, id=self.task))
+
     def stage(self, run: OperationAttempt) -> None:
         """Run a step that restores beside the present data, which stays in use until `install`."""
         text = f"recovering the database on {self.node}"

@@ -84,6 +84,10 @@ class DatabaseActions:
         """Start or continue restoring the database into a separate directory, without waiting."""
         order.keep_staging(self.run)
 
+    def keep_staged(self, order: RestoreDatabase) -> None:
+        """Keep the result of `restore_beside`, which is discarded if nobody asks for it."""
+        order.keep_staged(self.run)
+
     def restore_beside(self, order: RestoreDatabase) -> None:
         """Restore the database into a separate directory, while the present data stays in use."""
         with self.run.scope(order.task):

@@ -13,6 +13,7 @@ from hamgr.app.restore import RestoreApp
 from hamgr.client import agent
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import BLOCKED, MemberSummary
+from hamgr.model.jobs import RunState
 from hamgr.model.types import CheckState
 from hamgr.ports import CheckStatus
 from hamgr.status.build import build_status
@@ -78,6 +79,27 @@ def test_restore_without_a_running_replica_succeeds_with_a_warning(site):
     site.replicas = (MemberSummary(node="n2", state=None),)
     report = site.cluster.operate(RestoreApp("crm"))
     assert report.state == "done" and "warning" in report.reason and site.is_served
+
+
+def test_staged_database_is_kept_while_many_files_are_replaced(site, monkeypatch):
+    """A member discards staged data if nobody asks for it (`backup_tasks.HOLD_S`)."""
+    messages, polls, job, answer = [], [], site.job, site._member
+
+    def slow_job(call):
+        reply = job(call)
+        if call.action != "query" or not site.files or len(polls) == 5:
+            return reply
+        polls.append(len(messages))
+        return replace(reply, run=replace(reply.run, state=RunState.RUNNING))
+
+    def member(task, node):
+        messages.append(task.id)
+        return answer(task, node)
+
+    monkeypatch.setattr(site, "job", slow_job)
+    monkeypatch.setattr(site, "_member", member)
+    done(site.cluster, RestoreApp("crm"))
+    assert site.restores <= set(messages[polls[-2] : polls[-1]])
 
 
 def test_restore_continues_on_the_next_primary(site):
