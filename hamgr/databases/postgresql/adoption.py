@@ -2,12 +2,13 @@
 
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
+from hamgr.databases.postgresql import collations
 from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import (
     MINIMAL_WAL,
@@ -18,10 +19,13 @@ from hamgr.databases.postgresql.layout import (
 )
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS
+from hamgr.databases.postgresql.volumes import MB
 from hamgr.databases.runtime.adoption import output
 from hamgr.databases.runtime.inspection import Essential, Inspection, Obstacle
 from hamgr.databases.runtime.system import ServerError
 
+REBUILD_BYTES_MAX = 128 * MB
+"""About as much as a rebuild of indexes reads and sorts within `collations.REBUILD_WAIT_S`."""
 _LOCKED_OUT = "clients could not connect"
 _FILES = ("config_file", "hba_file", "ident_file")
 _ESSENTIAL = {
@@ -49,7 +53,8 @@ async def inspect(files: ServerFiles) -> Inspection:
     """Compare the server's parameters with those of hamgr's files. Raises ServerError, OSError."""
     layout = files.layout
     essential = dict(_ESSENTIAL)
-    with closing(await _connect(files)) as session:
+    conninfo = _conninfo(files)
+    with closing(await _connect(conninfo, files.settings.user)) as session:
         rows = await session.query(_SETTINGS)
         remote_rules = await session.query(_REMOTE_RULES)
         bad_rules = await session.query(_BAD_RULES)
@@ -62,6 +67,8 @@ async def inspect(files: ServerFiles) -> Inspection:
     remedy = "let the server use only one directory, and set socket_directory to it"
     essential["unix_socket_directories"] = Essential("socket_directory", _LOCKED_OUT, remedy)
     obstacles = list(_obstacles(files, running))
+    if running["in_hot_standby"] == "off":
+        obstacles += [each async for each in _long_rebuilds(conninfo)]
     for (line,) in bad_rules:
         message = f"line {line} of {running['hba_file']} is invalid, so the server could not start"
         obstacles.append(Obstacle("config_directory", message, "correct that line"))
@@ -83,12 +90,16 @@ async def inspect(files: ServerFiles) -> Inspection:
     )
 
 
-async def _connect(files: ServerFiles) -> PostgresqlSession:
+def _conninfo(files: ServerFiles) -> str:
     data = files.layout.data
     user = files.settings.user
     port, directory = [*(data / "postmaster.pid").read_text().split("\n"), *[""] * 5][3:5]
     options = {"user": user, "dbname": "postgres", "options": "-c search_path=pg_catalog"}
-    session = PostgresqlSession(make_conninfo(host=str(data / directory), port=port, **options))
+    return make_conninfo(host=str(data / directory), port=port, **options)
+
+
+async def _connect(conninfo: str, user: str) -> PostgresqlSession:
+    session = PostgresqlSession(conninfo)
     try:
         await session.reconnect()
     except ServerError as error:
@@ -97,6 +108,23 @@ async def _connect(files: ServerFiles) -> PostgresqlSession:
             f"put `local postgres {user} peer` first in pg_hba.conf, and reload the server",
         ) from None
     return session
+
+
+async def _long_rebuilds(conninfo: str) -> AsyncIterator[Obstacle]:
+    """Yield the databases that the first promotion would close for long (`IndexRebuild`)."""
+    async for session in collations.each_database(conninfo):
+        with suppress(ServerError):  # pg_hba.conf need not admit the user to every database.
+            size, records = await collations.pending_rebuild(session)
+            if size > REBUILD_BYTES_MAX:
+                [(name,)] = await session.query("SELECT quote_ident(current_database())")
+                message = (
+                    f"the indexes of the database {name} were built with another version of a "
+                    f"collation, and clients would be refused while hamgr reads {size // MB} MB "
+                    "to rebuild them"
+                )
+                steps = ", then ".join((f"REINDEX DATABASE CONCURRENTLY {name}", *records))
+                remedy = f"in that database, which stays usable, first run {steps}"
+                yield Obstacle("data_directory", message, remedy)
 
 
 async def _intended(

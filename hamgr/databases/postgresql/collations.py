@@ -38,14 +38,20 @@ SELECT {_DEFAULT_OID}, 'ALTER DATABASE ' || quote_ident(datname) || ' REFRESH CO
 FROM pg_database WHERE datname = current_database()
 AND datcollversion <> pg_database_collation_actual_version(oid)
 """
+_IS_AFFECTED = "(indcollation::oid[] && %s::oid[] OR indexprs IS NOT NULL OR indpred IS NOT NULL)"
 # An interrupted REINDEX CONCURRENTLY leaves an invalid index whose name has one of these suffixes.
-_REPAIRS = """
+_REPAIRS = f"""
 SELECT CASE WHEN indisvalid THEN 'REINDEX INDEX ' ELSE 'DROP INDEX ' END
     || CASE WHEN %s AND NOT indisexclusion THEN 'CONCURRENTLY ' ELSE '' END || oid::regclass
 FROM pg_index JOIN pg_class ON oid = indexrelid
 WHERE relkind = 'i' AND relpersistence <> 't' AND (indisvalid OR relname ~ '_cc(new|old)[0-9]*$')
-AND (indcollation::oid[] && %s::oid[] OR indexprs IS NOT NULL OR indpred IS NOT NULL)
+AND {_IS_AFFECTED}
 ORDER BY indisvalid, indisunique DESC, relpages
+"""
+# The rebuild of each index reads its whole table. Unlike pg_relation_size, this waits for no lock.
+_REPAIR_BYTES = f"""
+SELECT coalesce(sum(greatest(relpages, 0)), 0) * current_setting('block_size')::bigint
+FROM pg_index JOIN pg_class ON oid = indrelid WHERE indisvalid AND {_IS_AFFECTED}
 """
 _DATABASES = """
 SELECT datname, datcollversion <> pg_database_collation_actual_version(oid) FROM pg_database
@@ -79,6 +85,17 @@ async def reindex(session: PostgresqlSession, *, is_upgrading: bool) -> None:
     """
     plan = await _plan(session, is_upgrading=is_upgrading, is_concurrent=not is_upgrading)
     await _execute(session, *plan)
+
+
+async def pending_rebuild(session: PostgresqlSession) -> tuple[int, list[str]]:
+    """Return about how many bytes a repair of the session's database would read, or 0.
+
+    Also return the statements that record the new versions afterwards. Raises ServerError.
+    """
+    if not (outdated := await session.query(_OUTDATED, [False])):
+        return 0, []
+    [(size,)] = await session.query(_REPAIR_BYTES, [[oid for oid, _ in outdated]])
+    return size, [text for _, text in outdated]
 
 
 async def _plan(

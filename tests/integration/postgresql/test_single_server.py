@@ -15,6 +15,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from msgspec import json
 from msgspec.structs import replace
 
 from hamgr.databases.postgresql.programs import parse_lsn
@@ -268,6 +269,36 @@ _OBSTACLES = {
         "ALTER COLLATION german REFRESH VERSION",
     ),
 }
+
+
+_INSPECT = """
+import asyncio, pwd, sys
+from msgspec import json
+from hamgr.databases.postgresql.worker import PostgresqlHandler
+from hamgr.databases.runtime.messages import Configure
+from hamgr.databases.runtime.system import change_user
+configure = json.decode(sys.argv[1], type=Configure)
+change_user(pwd.getpwnam("postgres"))
+server = PostgresqlHandler(print).open_server(configure)
+print(*asyncio.run(server.inspect()).obstacles, sep="\\n")
+"""
+
+
+def test_adoption_is_refused_if_clients_would_wait_for_large_indexes(machine: Machine) -> None:
+    def is_refused() -> bool:
+        argv = [sys.executable, "-c", _INSPECT, json.encode(machine.configuration()).decode()]
+        return "REINDEX" in subprocess.check_output(argv, text=True)
+
+    machine.program("initdb", "-N", "--no-locale", "-EUTF8", machine.data)
+    machine.start_by_hand()
+    machine.sql(_WORDS)
+    machine.sql("UPDATE pg_collation SET collversion = '1' WHERE collname = 'german'")
+    assert not is_refused()
+    machine.sql("ALTER TABLE words SET (autovacuum_enabled = off)")
+    machine.sql("UPDATE pg_class SET relpages = 10000000 WHERE relname = 'words'")
+    assert is_refused()
+    machine.sql("ALTER COLLATION german REFRESH VERSION")
+    assert not is_refused()
 
 
 @pytest.mark.parametrize(
