@@ -1,8 +1,8 @@
 """An application's MariaDB server. `LocalServer` describes the methods."""
 
 import os
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -19,6 +19,7 @@ from hamgr.databases.mariadb.settings import MariadbSettings
 
 _READER = "hamgr_query"
 _CHECKPOINTS_S = 10
+_DISCONNECT_S = 15
 _DATABASES = (
     "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT IN "
     "('mysql', 'sys', 'information_schema', 'performance_schema', 'hamgr');"
@@ -136,8 +137,16 @@ class LocalMariadb(LocalServer):
         settings = replace(self.settings, port=port, socket=f"{directory}/mysqld.sock")
         return type(self)(self._app, settings)
 
-    def changing_schema(self) -> AbstractContextManager[None]:
-        return schema_lock(Path(self.settings.data_directory))
+    @contextmanager
+    def changing_schema(self) -> Iterator[None]:
+        with schema_lock(Path(self.settings.data_directory)):
+            # A backup that has given way keeps its lock in the server until that notices the end of
+            # the session. Limit the wait, because a state transfer holds the same lock.
+            with suppress(AppError):
+                self.sql(
+                    f"SET lock_wait_timeout = {_DISCONNECT_S}; BACKUP STAGE START; BACKUP STAGE END;"
+                )
+            yield
 
     def required_directories(self) -> list[str]:
         directories = [self.settings.data_directory]

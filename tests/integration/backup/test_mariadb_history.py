@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from hamgr.app.databases.mariadb import LocalMariadb
 from hamgr.databases.mariadb.backup import jobs
 from hamgr.databases.mariadb.backup.archive import RESTORED
 from hamgr.databases.mariadb.backup.rows import count_rows, count_table
@@ -174,4 +175,35 @@ def test_long_backup_gives_way_to_a_state_transfer(writer: Writer, monkeypatch) 
         transferred = pool.submit(transfer)
         writer.back_up(0)
         transferred.result()
+    assert writer.backups() == 1
+
+
+def test_long_backup_gives_way_to_each_migration(writer: Writer, monkeypatch) -> None:
+    """The first two copies hold their locks for two minutes, like those of a large database."""
+    copies = threading.Semaphore(0)
+    long_copies = ["cancelled", "cancelled"]
+    remaining = iter(range(len(long_copies)))
+    hold = f"mariadb --no-defaults -S {writer.settings.socket} -Nn -e"
+    script = "BACKUP STAGE START; BACKUP STAGE BLOCK_COMMIT; SELECT 'locked'; DO SLEEP(120)"
+
+    async def execute(*argv, execute=jobs.execute, **options):
+        if "--backup" in argv and (number := next(remaining, None)) is not None:
+            lock = argv[: argv.index("mariadb-backup")]
+            await execute(*lock, *hold.split(), script, on_line=lambda _: copies.release())
+            long_copies[number] = "finished"
+        return await execute(*argv, **options)
+
+    def migrate() -> None:
+        for number in range(len(long_copies)):
+            assert copies.acquire(timeout=120)
+            with LocalMariadb(Mock(), writer.settings).changing_schema():
+                writer.query(f"CREATE TABLE crm.added{number} (n int PRIMARY KEY)")
+
+    monkeypatch.setattr(jobs, "execute", execute)
+    monkeypatch.setattr(jobs, "_REPEAT_AFTER_S", 0)
+    with ThreadPoolExecutor() as pool:
+        migrated = pool.submit(migrate)
+        writer.back_up(0)
+        migrated.result()
+    assert long_copies == ["cancelled", "cancelled"]
     assert writer.backups() == 1

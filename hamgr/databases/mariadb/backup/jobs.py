@@ -33,7 +33,7 @@ from hamgr.databases.mariadb.backup.recovery import (
 )
 from hamgr.databases.mariadb.backup.rows import count_rows
 from hamgr.databases.mariadb.directory import DataDirectory
-from hamgr.databases.mariadb.schema_lock import with_schema_lock
+from hamgr.databases.mariadb.schema_lock import is_schema_lock_awaited, with_schema_lock
 from hamgr.databases.mariadb.session import MariadbSession
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.runtime.backup_tasks import Progress
@@ -123,13 +123,20 @@ async def _store_backup(
     async def attempt() -> bool:
         return await copy_safely(archive, lambda: keeping_free(reserve, [directory], run(*copy)))
 
-    # Give way only once. A member whose full copies keep failing would otherwise prevent backups.
-    is_usable = await _give_way_to_state_transfer(archive, attempt())
+    def does_schema_change_wait() -> bool:
+        return is_schema_lock_awaited(archive.data)
+
+    def does_anything_wait() -> bool:
+        return does_schema_change_wait() or _is_state_transfer_queued(settings)
+
+    # Only the first attempt gives way to a state transfer. A member whose full copies keep failing
+    # would otherwise prevent backups.
+    is_usable = await _give_way(attempt(), does_anything_wait)
     while not is_usable:
-        progress("a joining member has disturbed the backup; copying again")
+        progress("a joining member or a migration has disturbed the backup; copying again")
         await asyncio.sleep(_REPEAT_AFTER_S)
         await run_blocking(lambda: remove_tree(directory / DATA))
-        is_usable = await attempt()
+        is_usable = await _give_way(attempt(), does_schema_change_wait)
     # Include the logs up to a new marker in the backup. All members log that marker, so the logs of
     # any member can continue the backup from there.
     _, entry = await archive.store_logs(is_final=True)
@@ -151,17 +158,13 @@ async def _store_backup(
     return entry.label
 
 
-async def _give_way_to_state_transfer(archive: LogArchive, copy: Coroutine[Any, Any, bool]) -> bool:
-    """Return the result of `copy`, or cancel it and return False if a state transfer waits.
-
-    A server admits one mariadb-backup at a time. The joining member would receive nothing until the
-    end of this copy, and be killed again and again for its lack of progress (rule M26).
-    """
+async def _give_way(copy: Coroutine[Any, Any, bool], is_awaited: Callable[[], bool]) -> bool:
+    """Return the result of `copy`, or cancel it and return False once `is_awaited` is true."""
     task = asyncio.create_task(copy)
     try:
         while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
             with suppress(ServerError):  # The copy fails by itself if the server has.
-                if await run_blocking(lambda: _is_state_transfer_queued(archive.settings)):
+                if await run_blocking(is_awaited):
                     return False
         return task.result()
     finally:
@@ -170,6 +173,11 @@ async def _give_way_to_state_transfer(archive: LogArchive, copy: Coroutine[Any, 
 
 
 def _is_state_transfer_queued(settings: MariadbSettings) -> bool:
+    """Return whether a state transfer waits, because a server admits one mariadb-backup at a time.
+
+    The joining member would receive nothing until the end of the backup's copy, and be killed again
+    and again for its lack of progress (rule M26).
+    """
     with closing(MariadbSession(settings)) as session:
         if not session.query(_DONOR):
             return False
