@@ -1,7 +1,8 @@
 """Waits for a condition, outside the agent's event loop."""
 
+import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -43,3 +44,21 @@ def wait_while(obstacle: Callable[[], T], within_s: float, interval_s: float = 0
 def wait_until(result: Callable[[], T], within_s: float, interval_s: float = 0.3) -> T:
     """Poll until the result is true, and return it. After a timeout, it is false."""
     return poll(result, bool, within_s, interval_s)
+
+
+class ProgressDeadline:
+    """Limits the time without progress, for work that grows with the data. Times are in seconds."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s = limit_s
+        self._seen: set[Hashable] = set()
+        self._deadline = math.inf
+
+    def has_passed(self, position: Hashable, now: float, *, is_working: bool = False) -> bool:
+        """Note how far the work has come at a monotonic time, and return whether it has stalled."""
+        # Extend the deadline only for a position that has never been seen. If any change counted, a
+        # data transfer that keeps starting over would never time out.
+        if position not in self._seen or is_working:
+            self._seen.add(position)
+            self._deadline = now + self._limit_s
+        return now > self._deadline

@@ -10,7 +10,7 @@ from hamgr.model.database.state import State
 from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.errors import HamgrError
 from hamgr.model.types import GroupName, NodeName
-from hamgr.waiting import attempts
+from hamgr.waiting import ProgressDeadline
 
 Progress = Callable[[str], None]
 _POLL_S = 0.2
@@ -67,11 +67,12 @@ class DatabaseClient:
     def wait_for(self, node: NodeName, state: State, within_s: float, progress: Progress) -> None:
         """Wait until a member has acted on an order and is in `state`.
 
-        Raises DatabaseTimeoutError.
+        Raises DatabaseTimeoutError after `within_s` seconds in which no copy has advanced.
         """
         began = time.monotonic()
         shown = ""
-        for _ in attempts(max(within_s, 2 * SETTLE_S), _POLL_S):
+        deadline = ProgressDeadline(max(within_s, 2 * SETTLE_S))
+        while True:
             summary = self.summary()
             member = next((each for each in summary.members if each.node == node), None)
             states = (State.PRIMARY, State.STREAMING) if summary.self_electing else (state,)
@@ -83,7 +84,9 @@ class DatabaseClient:
             is_done = member and member.state in states and not member.parsed.operation
             if is_done and elapsed > SETTLE_S:
                 return
-        raise DatabaseTimeoutError(f"{node} is not {state} after {within_s:g} s: {shown}")
+            if deadline.has_passed(member.copy_position if member else None, elapsed):
+                raise DatabaseTimeoutError(f"{node} is not {state} after {elapsed:.0f} s: {shown}")
+            time.sleep(_POLL_S)
 
 
 def all_databases(run_dir: Path) -> list[DatabaseClient]:

@@ -1,6 +1,7 @@
 """The rolling restart of a replicated database."""
 
 import time
+from collections.abc import Hashable
 from functools import partial
 
 from hamgr.admin.operations.clone_restart import RETRY_S
@@ -70,7 +71,7 @@ class RestartDatabase(Procedure, frozen=True):
         return any(self._is_pending(inputs, each) for each in self._members(inputs).values())
 
     def _next(self, run: OperationAttempt, done: list[NodeName], pending: bool) -> NodeName:
-        run.require(partial(self.obstacle, tolerated=State.WAITING))
+        self._await_members(run, tolerated=State.WAITING)
         inputs = run.inputs()
         ranks = {State.WAITING: -1, State.PRIMARY: 1}
         members = self._members(inputs).values()
@@ -124,7 +125,7 @@ class RestartDatabase(Procedure, frozen=True):
                 require_start(run, node, "/".join(self._find(run.inputs())))
             is_broken = member is not None and member.state is State.WAITING
             if not (self.node or is_broken):
-                run.require(self.obstacle)
+                self._await_members(run)
             if earlier_order and int(last_order() or 0) > int(earlier_order):
                 return ""  # The restart has ended while the leader changed.
             group, _ = self._find(run.inputs())
@@ -137,11 +138,24 @@ class RestartDatabase(Procedure, frozen=True):
 
         def wait() -> None:
             time.sleep(SETTLE_S)
-            run.require(partial(self.obstacle, node=node, tolerated=before))
+            self._await_members(run, node, tolerated=before)
 
         earlier_order = run.remember(f"{text}: last order", last_order)
         before = run.step(text, order)
         run.remember(f"{text}: wait", wait)
+
+    def _await_members(
+        self, run: OperationAttempt, node: NodeName = "", tolerated: str = ""
+    ) -> None:
+        """Wait until there is no `obstacle`. A full copy may take any time while it advances."""
+
+        def position(inputs: StatusInputs) -> Hashable:
+            members = self._members(inputs).values()
+            return tuple(each.copy_position for each in members if node in ("", each.node))
+
+        run.await_progress(
+            partial(self.obstacle, node=node, tolerated=tolerated), position=position
+        )
 
     def obstacle(self, inputs: StatusInputs, node: NodeName = "", tolerated: str = "") -> str:
         """Describe a member that does not work. With `node`, only that member counts."""

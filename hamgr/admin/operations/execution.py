@@ -9,7 +9,7 @@ import contextlib
 import itertools
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ from hamgr.model.operation import StepProgress
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind, RequestState
 from hamgr.status.inputs import StatusInputs
+from hamgr.waiting import ProgressDeadline
 
 POLL_S = 0.3
 DETAIL_INTERVAL_S = 2.0
@@ -145,24 +146,23 @@ class OperationAttempt:
             raise OperationError(f"timed out after {self.timeout_s:g} s: {remaining}")
 
     def await_progress(
-        self, obstacle: Obstacle, is_working: Callable[[StatusInputs], bool] = lambda _: False
+        self,
+        obstacle: Obstacle,
+        is_working: Callable[[StatusInputs], bool] = lambda _: False,
+        position: Callable[[StatusInputs], Hashable] | None = None,
     ) -> None:
         """Like `require`, for work that grows with the data: limit only the time without progress.
 
         Progress is an obstacle that has not been seen before, or a true result of `is_working`.
+        If the obstacle's text also changes for other reasons, `position` is compared in its place.
         """
-        seen: set[str] = set()
-        deadline = math.inf
+        deadline = ProgressDeadline(self.timeout_s)
 
         def watched(inputs: StatusInputs) -> str:
-            nonlocal deadline
             cause = obstacle(inputs)
-            # Extend the deadline only for a cause that has never been seen. If any change counted,
-            # a data transfer that keeps starting over would never time out.
-            if cause not in seen or is_working(inputs):
-                seen.add(cause)
-                deadline = time.monotonic() + self.timeout_s
-            if time.monotonic() > deadline:
+            reached = position(inputs) if position else cause
+            now = time.monotonic()
+            if cause and deadline.has_passed(reached, now, is_working=is_working(inputs)):
                 raise OperationError(
                     f"no progress for {self.timeout_s:g} s: {cause}", "see `hamgr status`"
                 )

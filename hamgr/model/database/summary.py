@@ -68,6 +68,11 @@ class MemberSummary(Struct, frozen=True, kw_only=True, dict=True):
         """The typed form of `details`."""
         return Details.parse(self.details)
 
+    @property
+    def copy_position(self) -> tuple[int | None, str]:
+        """A value that changes while the member receives a copy or a rewind, and only then."""
+        return self.parsed.copied_bytes, self.parsed.copy_progress
+
     def shown_details(self) -> dict[str, str]:
         """Return the details that concern an operator."""
         hidden = {RESTART_ORDERED, *copy_details(0, 0)}

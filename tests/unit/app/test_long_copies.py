@@ -6,14 +6,17 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
-from hamgr.admin.operations import execution
+from hamgr import waiting
+from hamgr.admin.operations import database, execution
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.app.cluster import members, setup
+from hamgr.client import database as client
 from hamgr.databases.bootstrap.membership import ServerPhase, summarize
 from hamgr.model.database.details import copy_details
 from hamgr.model.database.state import State
-from hamgr.model.database.summary import MemberSummary, Summary
+from hamgr.model.database.summary import TRANSACTIONS, MemberSummary, Summary
 from hamgr.model.operation import Operation
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
@@ -33,8 +36,8 @@ class Attempt(OperationAttempt):
         super().__init__(Path(), Request(id="r", kind=RequestKind.OPERATION, operation=operation))
         self.now = 0
         self._inputs_at = inputs_at
-        monkeypatch.setattr(execution, "time", self)
-        monkeypatch.setattr(members, "time", self)
+        for module in (execution, members, database, client, waiting):
+            monkeypatch.setattr(module, "time", self)
 
     def monotonic(self):
         return self.now
@@ -60,8 +63,8 @@ def postgresql_replica(done):
     return MemberSummary(node="n2", state=State.COPYING, details=details)
 
 
-@pytest.mark.parametrize("member", [galera_joiner, postgresql_replica])
-@pytest.mark.parametrize(
+each_product = pytest.mark.parametrize("member", [galera_joiner, postgresql_replica])
+each_course = pytest.mark.parametrize(
     ("copied", "succeeds"),
     [
         pytest.param(lambda now: now, True, id="advances"),
@@ -69,6 +72,10 @@ def postgresql_replica(done):
         pytest.param(lambda now: now % 70, False, id="starts over"),
     ],
 )
+
+
+@each_product
+@each_course
 def test_adoption_awaits_the_replicas_while_they_advance(member, copied, succeeds, monkeypatch):
     running = min(setup.RUNNING_STATES)
 
@@ -84,6 +91,43 @@ def test_adoption_awaits_the_replicas_while_they_advance(member, copied, succeed
     run = Attempt(monkeypatch, inputs_at)
     with nullcontext() if succeeds else pytest.raises(OperationError):
         setup.SetupActions(run, "crm").await_replicas()
+    assert (run.now >= COPY_S) == succeeds
+
+
+def restart(run):
+    run.remember = run.step = lambda name, action: action()
+    database.RestartDatabase("crm-db", node="n2").run(run)
+
+
+def reinit(run):
+    target = client.DatabaseClient(Path(), "crm-db", "db")
+    target.wait_for("n2", State.STREAMING, TIMEOUT_S, lambda line: None)
+
+
+@pytest.mark.parametrize("command", [restart, reinit])
+@each_product
+@each_course
+def test_command_awaits_a_member_while_it_advances(command, member, copied, succeeds, monkeypatch):
+    def summary_at(now):
+        assert now < 2 * COPY_S, "the wait does not end"
+        found = member(copied(now))
+        if copied(now) >= COPY_S:
+            found = MemberSummary(node="n2", state=State.STREAMING)
+        # Other details change without any progress.
+        return Summary(members=(replace(found, details=found.details | {TRANSACTIONS: str(now)}),))
+
+    def inputs_at(now):
+        agent = SimpleNamespace(databases={"crm-db": {"db": summary_at(now)}})
+        return SimpleNamespace(agent=agent, expected=SimpleNamespace(databases=[("crm-db", "db")]))
+
+    run = Attempt(monkeypatch, inputs_at)
+    monkeypatch.setattr(database.RestartDatabase, "_hand_over", lambda *_: None)
+    monkeypatch.setattr(client.DatabaseClient, "operate", lambda *_: None)
+    monkeypatch.setattr(client.DatabaseClient, "summary", lambda _: summary_at(run.now))
+    with (
+        nullcontext() if succeeds else pytest.raises((OperationError, client.DatabaseTimeoutError))
+    ):
+        command(run)
     assert (run.now >= COPY_S) == succeeds
 
 
