@@ -10,6 +10,7 @@ import re
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -19,7 +20,7 @@ from hamgr.adapters.process import sandbox
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.adapters.restic import ResticError
 from hamgr.databases.backup.programs import execute
-from hamgr.databases.backup.scratch import copy_reserve, keeping_free
+from hamgr.databases.backup.scratch import copy_reserve, keeping_free, remove_tree
 from hamgr.databases.mariadb import binlog, options
 from hamgr.databases.mariadb.backup import applier
 from hamgr.databases.mariadb.backup.archive import LogArchive
@@ -38,6 +39,10 @@ LOGS = "logs"
 
 _EXPORTS = "exports"
 """The only directory whose files a statement can name."""
+_FETCHED = "fetched"
+"""Has a subdirectory for each snapshot of logs that awaits its turn."""
+_FETCHES_MAX = 4
+"""A day has up to 1,440 snapshots, and restic takes a second or more of one CPU to begin each."""
 _REDO_BYTES = 128 << 20
 _PACKET_MAX = "--max_allowed_packet=1G"
 _POLL_S = 0.1
@@ -146,14 +151,7 @@ class LogRecovery:
                 while not await run_blocking(lambda: _answers(session)):
                     if (await asyncio.wait([process], timeout=_POLL_S))[0]:
                         raise ServerError(f"the restored data is unusable: {process.exception()}")
-                estimator = ProgressEstimator("files")
-                for number, entry in enumerate(self._chain):
-                    measured = estimator.update(number, len(self._chain))
-                    progress(f"replaying logs: {number * 20 // len(self._chain) * 5}%", measured)
-                    if number:
-                        await self._fetch(entry, directory / LOGS)
-                    if await self._replay(session, entry, directory):
-                        break
+                await self._replay_chain(session, directory, progress)
                 await run_blocking(lambda: finish(session))
                 with suppress(MariadbStatementError):  # The server may end the session first.
                     await run_blocking(lambda: session.query("SHUTDOWN"))
@@ -161,6 +159,35 @@ class LogRecovery:
         finally:
             if process.cancel():
                 await asyncio.wait([process])
+
+    async def _replay_chain(
+        self, session: MariadbSession, directory: Path, progress: Progress
+    ) -> None:
+        """Replay the logs up to the target, and fetch the next ones meanwhile."""
+        chain = self._chain
+        fetched = directory / _FETCHED
+        await run_blocking(fetched.mkdir)
+        fetches: dict[int, asyncio.Task[None]] = {}
+        estimator = ProgressEstimator("files")
+        try:
+            for number, entry in enumerate(chain):
+                measured = estimator.update(number, len(chain))
+                progress(f"replaying logs: {number * 20 // len(chain) * 5}%", measured)
+                if number:
+                    await fetches.pop(number)
+                    await run_blocking(partial((fetched / str(number)).rename, directory / LOGS))
+                for later in range(len(chain))[number + 1 :][:_FETCHES_MAX]:
+                    if later not in fetches:
+                        fetch = self._fetch(chain[later], fetched / str(later))
+                        fetches[later] = asyncio.create_task(fetch)
+                if await self._replay(session, entry, directory):
+                    break
+        finally:
+            # Ignore the errors of these fetches, because the restore does not need their logs.
+            for task in fetches.values():
+                task.cancel()
+            await asyncio.gather(*fetches.values(), return_exceptions=True)
+        await run_blocking(lambda: remove_tree(fetched))
 
     async def _fetch(self, entry: ArchiveEntry, target: Path) -> None:
         try:
