@@ -144,7 +144,8 @@ class LocalMariadb(LocalServer):
             # the session. Limit the wait, because a state transfer holds the same lock.
             with suppress(AppError):
                 self.sql(
-                    f"SET lock_wait_timeout = {_DISCONNECT_S}; BACKUP STAGE START; BACKUP STAGE END;"
+                    f"SET lock_wait_timeout = {_DISCONNECT_S}; "
+                    "BACKUP STAGE START; BACKUP STAGE END;"
                 )
             yield
 
@@ -246,7 +247,12 @@ class LocalMariadb(LocalServer):
     def inventory(self, adoption: StoredAdoption) -> tuple[StoredAdoption, list[InventoryItem]]:
         from hamgr.app.databases import mariadb_inventory
 
-        return mariadb_inventory.inventory(self.sql, self.settings, adoption)
+        found, items = mariadb_inventory.inventory(self.sql, self.settings, adoption)
+        if self._app.database_backup:
+            data = Path(self.settings.data_directory)
+            place = Path(str(self._app.database_backup.get("drill_directory", data)))
+            items += mariadb_inventory.backup_items(data, place)
+        return found, items
 
     def set_privileges(self, *, are_withdrawn: bool) -> None:
         """Do nothing: in MariaDB, `inherit_login` has already limited the privileges.

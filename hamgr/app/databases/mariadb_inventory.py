@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Mapping
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -9,8 +10,11 @@ from hamgr import programs
 from hamgr.app.inventory import InventoryItem, ItemOutcome, ItemTopic, other_clients
 from hamgr.config.apps.table import StoredAdoption
 from hamgr.databases.mariadb import options
+from hamgr.databases.mariadb.backup.recovery import require_space
+from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.mysql.variables import parse_help
+from hamgr.databases.runtime.system import ServerError
 from hamgr.options.secrets import is_secret
 from hamgr.options.values import Scalar
 
@@ -60,6 +64,21 @@ def inventory(
         remedy = f"afterwards, grant what is needed to {adoption.user}"
         items.append(InventoryItem(ItemTopic.PRIVILEGES, ItemOutcome.NOT_CARRIED, text, remedy))
     return replace(adoption, parameters=parameters, privileges=column(_PRIVILEGES)), items
+
+
+def backup_items(data: Path, place: Path) -> list[InventoryItem]:
+    """Return an entry for the plan if the local copy of a backup would not fit into `place`.
+
+    `data` is the server's data directory. `place` need not exist yet. Raises OSError.
+    """
+    existing = next(filter(Path.exists, (place, *place.parents)))
+    try:
+        require_space(existing, DataDirectory(data).usage().table_bytes)
+    except ServerError as error:
+        text = f"its backups and restore drills, because {error.cause}"
+        remedy = "free some space, or set backup.drill_directory to a directory on another disk"
+        return [InventoryItem(ItemTopic.DATABASE, ItemOutcome.NOT_CARRIED, text, remedy)]
+    return []
 
 
 def _parameters(settings: MariadbSettings) -> tuple[dict[str, Scalar], list[InventoryItem]]:
