@@ -22,7 +22,7 @@ OTHERS = ("wordpress-adopt", "wordpress-install", "notes-adopt")
 STALL_S = 15
 """Longer than a ZooKeeper session, any lease, and the agent's usual watchdog."""
 AGENT, ZOOKEEPER = "hamgr agent --config", "QuorumPeerMain"
-DATABASE = r"^\S*bin/(postgres|mariadbd) "
+DATABASE_UNIT = "hamgr-server-crm-db:db.service"
 PLAN_COPY = "/var/lib/hamgr/plan.json"
 only_notes = pytest.mark.parametrize("installed", [INSTALLED], indirect=True)
 
@@ -54,6 +54,12 @@ def node(app: App) -> Node:
     return app.cluster.site.nodes[0]
 
 
+def database_run(node: Node) -> str:
+    """Return an ID that changes when the database restarts. Debian's own server runs beside it."""
+    node.run(f"systemctl is-active {DATABASE_UNIT}")
+    return node.run(f"systemctl show --value --property=InvocationID {DATABASE_UNIT}")
+
+
 @pytest.mark.parametrize(
     "installed", [pytest.param(INSTALLED, marks=pytest.mark.affected), *OTHERS], indirect=True
 )
@@ -73,8 +79,9 @@ def test_power_cut_loses_no_commit_and_needs_no_command(app: App, node: Node):
 
 
 def test_stalled_agent_and_crashed_zookeeper_fail_no_request(app: App, node: Node):
-    agent, zookeeper, database = map(node.processes, (AGENT, ZOOKEEPER, DATABASE))
-    assert agent and zookeeper and database
+    agent, zookeeper = map(node.processes, (AGENT, ZOOKEEPER))
+    assert agent and zookeeper
+    database = database_run(node)
     with app.judged() as staff:
         node.signal([*agent, *zookeeper], signal.SIGSTOP)
         time.sleep(STALL_S)
@@ -82,7 +89,7 @@ def test_stalled_agent_and_crashed_zookeeper_fail_no_request(app: App, node: Nod
         wait_for(lambda: "zookeeper_unavailable" in problem_codes(node), "the report")
         node.signal(zookeeper, signal.SIGKILL)
     staff.assert_no_failure()
-    assert {*database} & {*node.processes(DATABASE)}
+    assert database_run(node) == database
 
 
 def test_application_returns_after_a_killed_agent(app: App, node: Node):
@@ -95,9 +102,9 @@ def test_application_returns_after_a_killed_agent(app: App, node: Node):
 @only_notes
 @known_limitation("L370")
 def test_database_outlives_a_killed_agent(app: App, node: Node):
-    database = node.processes(DATABASE)
+    database = database_run(node)
     test_application_returns_after_a_killed_agent(app, node)
-    expect({*database} & {*node.processes(DATABASE)}, "the database keeps running")
+    expect(database_run(node) == database, "the database keeps running")
 
 
 def test_reboot_loses_nothing(app: App, node: Node):
@@ -145,13 +152,13 @@ def test_restore_returns_records_and_files(app: App, node: Node):
 
 @only_notes
 def test_maintenance_keeps_the_database_through_a_restart_of_the_agent(app: App, node: Node):
-    database = node.processes(DATABASE)
+    database = database_run(node)
     with app.judged() as staff:
         node.run("hamgr maintenance on --yes")
         node.run("systemctl restart hamgr")
         wait_for(lambda: not node.attempt("hamgr maintenance off").returncode, "the new agent")
     staff.assert_no_failure()
-    assert {*database} & {*node.processes(DATABASE)}
+    assert database_run(node) == database
 
 
 def reboot_with_damaged_zookeeper(node: Node, program: str) -> None:
