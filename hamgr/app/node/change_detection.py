@@ -13,7 +13,7 @@ missing. The next backup from the same source reads every file changed since the
 import os
 import stat
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -63,19 +63,32 @@ def _renew_change_times(top: Path, names: Sequence[str], since: float) -> bool:
     """Update the change time of each file that has changed since the Unix time `since`.
 
     The parent snapshot may have outdated contents for these files, and a new change time makes
-    restic read them again. Returns False if not all of them can be updated; the caller must then
-    have restic read every file.
+    restic read them again. Returns False if they are too many, or not all of them can be updated;
+    the caller must then have restic read every file.
     """
-    files = (file for name in names for file in walk_subdirectory(top, name))
-    changed = (file for file in files if file.status.st_ctime >= since)
-    for count, file in enumerate(changed):
-        # Give up if there are too many files. Also give up at a set-user-ID or set-group-ID file:
-        # `_renew_change_time` calls chown, which would clear those bits.
-        if count >= _RENEWED_MAX or file.status.st_mode & (stat.S_ISUID | stat.S_ISGID):
+    total = count = 0
+    for file in _files(top, names):
+        total += 1
+        count += file.status.st_ctime >= since
+    # Leave the times alone if most files have changed, as after a bulk fill. Little reading would
+    # be saved, and a copy that is absent now would stay stopped until each of these files has been
+    # marked as changed through the mount.
+    if count > min(total / 2, _RENEWED_MAX):
+        return False
+    for file in _files(top, names):
+        if file.status.st_ctime < since:
+            continue
+        # `_renew_change_time` calls chown, which would clear these bits.
+        if file.status.st_mode & (stat.S_ISUID | stat.S_ISGID):
             return False
         with suppress(FileNotFoundError):
             _renew_change_time(file)
     return True
+
+
+def _files(top: Path, names: Sequence[str]) -> Iterator[WalkedFile]:
+    for name in names:
+        yield from walk_subdirectory(top, name)
 
 
 def _renew_change_time(file: WalkedFile) -> None:

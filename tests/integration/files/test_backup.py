@@ -115,6 +115,29 @@ def test_moved_job_reads_only_changes_and_misses_none(
     assert volume.back_up(n1) == 1
 
 
+@pytest.mark.nightly
+def test_backups_after_a_fill_keep_the_change_times(volume: SavedVolume) -> None:
+    """A returning copy stays stopped until each file with a new change time has been marked."""
+    n1, n2, _ = volume.nodes
+
+    def write_all(text: str) -> None:
+        for name in "abc":
+            (volume.uploads / name).write_text(text)
+            os.utime(volume.uploads / name, (1e9, 1e9))
+
+    def change_times() -> set[int]:
+        return {path.stat().st_ctime_ns for path in (n2.brick / "uploads").iterdir()}
+
+    write_all("old")
+    volume.back_up(n1, CREATE)
+    write_all("new")
+    volume.back_up(n2)
+    before = change_times()
+    volume.back_up(n2)
+    assert volume.latest() == ("n2", dict.fromkeys("abc", "new"))
+    assert change_times() == before
+
+
 @pytest.mark.affected
 def test_unverified_snapshot_never_counts_and_a_dump_links_nothing(volume: SavedVolume) -> None:
     n1 = volume.nodes[0]
