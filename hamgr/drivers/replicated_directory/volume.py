@@ -3,8 +3,8 @@
 A *brick* is the server of one copy. The translators and their options are those that glusterd
 generates for `replica 3`, without the client's caches: a write returns only when the bricks have
 answered, and each node reads at once what another one has written. The kernel caches only names,
-and also attributes if one node at a time uses the files. docs/developer/benchmarks.md has the
-reasons against the other caches.
+and also attributes and missing names if one node at a time uses the files.
+docs/developer/benchmarks.md has the reasons against the other caches.
 """
 
 import sys
@@ -19,7 +19,8 @@ from hamgr.model.types import NodeName
 
 COPIES = 3
 CACHE_S = 1
-"""How long the kernel caches a name, and with `Volume.single_client` also a file's attributes."""
+"""How long the kernel caches a name. With `Volume.single_client`, it caches a file's attributes and
+the absence of a name for as long, so a node must wait this long before it takes the files over."""
 NOTICE_S = 600
 """For how long after a mount's last access to a file the bricks tell it of a copy that has missed a
 write. It would otherwise read that copy until it looks the name up again."""
@@ -323,8 +324,9 @@ def units(volume: Volume) -> dict[str, str]:
         f"--volfile-id={volume.name}"
     )
     # Cache no attributes beside other clients: with an outdated size, the kernel would truncate
-    # what another node has just written.
-    attributes_s = CACHE_S if volume.single_client else 0
+    # what another node has just written. Cache no missing names either, because the next request
+    # must find another node's upload.
+    cache_s = CACHE_S if volume.single_client else 0
     restarts = "Restart=always\nRestartSec=2"
     plain = _PLAIN_UNIT.format(
         path=volume.path,
@@ -360,7 +362,8 @@ def units(volume: Volume) -> dict[str, str]:
         "mount": unit(
             "Mount of",
             CLIENT,
-            f"{served}.mount --fs-display-name={SOURCE} --attribute-timeout={attributes_s} "
+            f"{served}.mount --fs-display-name={SOURCE} --attribute-timeout={cache_s} "
+            f"--negative-timeout={cache_s} "
             # Drop a file's cached pages at each open, and when its time changes. By default, the
             # kernel keeps them for as long as the size is the same, whatever other nodes write.
             "--fopen-keep-cache=off --auto-invalidation=yes "
