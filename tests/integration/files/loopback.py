@@ -139,11 +139,11 @@ class LoopbackNode:
             line = volumes.units(self.volume)[role].split("ExecStart=")[1].splitlines()[0]
             program, *words = shlex.split(line)
             options = [str(self.mount) if word == PATH else word for word in words]
-            if role == "names":
+            if "-I" in options:
                 options.remove("-I")  # Use this checkout, even if another one is installed.
-            elif not is_served:
+            if role != "names" and not is_served:
                 options = [each for each in options if not each.startswith("--volfile")]
-                options.insert(0, f"--volfile={volfile}")
+                options.append(f"--volfile={volfile}")
             with self.entered(), (self.home / f"{role}.log").open("a") as log:
                 argv = ["setpriv", "--pdeathsig=KILL", program, *options]
                 self.processes[role] = subprocess.Popen(argv, stdout=log, stderr=log)
