@@ -174,11 +174,14 @@ class RehearseUpgrade(NodeTask[int | None], frozen=True):
 class BackUpFiles(NodeTask[str], frozen=True):
     """Backs up the application's directories. Returns the backup's ID, or "" if none was made.
 
-    Unlike a scheduled backup, it runs at normal priority, because users are waiting.
+    Unlike a scheduled backup, it runs at normal priority, and misses no change.
     """
 
     group_suffix = "backup"
     job = FILES_JOB
+    users_wait: bool = False
+    """Whether to fail rather than scan the files twice or read unchanged ones. The first backups on
+    a node have to do that, so send this task without the flag before the downtime begins."""
 
 
 class MigrateData(NodeTask[None], frozen=True):

@@ -56,6 +56,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
                 undo={"downgrading one node at a time": back.roll_back},
             )
             return
+        yield Step("saving the files while users work", self.save_files_early)
         yield Step("checking the present version", self.check_present_version)
         yield Step(
             "showing the maintenance page", self.stop, undo={"ending the downtime": self.resume}
@@ -120,6 +121,10 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         state = self.state
         self.cluster.releases.roll_out(state.number, self.request.release, state.back.serving)
         self.cluster.nodes.record_version()
+
+    def save_files_early(self) -> None:
+        """Back up the files, so that the backup in the downtime needs only one scan."""
+        self.cluster.nodes.call(tasks.BackUpFiles())
 
     def check_present_version(self) -> None:
         """Refuse to upgrade if the present version already fails the health check.

@@ -63,7 +63,7 @@ class NodeCalls:
         # the downtime.
         self._end_job(self._backups, FILES_JOB)
         time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
-        return self.call(BackUpFiles())
+        return self.call(BackUpFiles(users_wait=True))
 
     def begin_backup(self) -> None:
         """Start a backup of the files and the application's version number, without waiting.

@@ -42,7 +42,7 @@ from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import bundle, files
 from hamgr.app.node import repository as stored
 from hamgr.app.node.applied import await_mount
-from hamgr.app.node.change_detection import prepare_detection
+from hamgr.app.node.change_detection import needs_one_scan, prepare_detection
 from hamgr.app.node.orders import TaskContext, run_order, running_operation
 from hamgr.app.node.progress import ProgressSink, TaskMeter, show
 from hamgr.app.node.repository import (
@@ -192,13 +192,14 @@ class AppBackupRun:
         with suppress(OSError, DecodeError):
             self._growth = json.decode(self._growth_file.read_bytes(), type=_Growth)
 
-    def save_directories(self) -> str:
-        """Take a snapshot of the directories, without saving the configuration or expiring backups.
+    def save_directories(self, *, users_wait: bool = False) -> str:
+        """Take an exact snapshot of the directories, and leave the configuration and expiry alone.
 
-        Returns the snapshot's short ID, or "" if the application has no directories to save.
+        Returns the snapshot's short ID, or "" if the application has no directories to save. With
+        `users_wait`, it fails unless one scan suffices, as it does after an earlier call here.
         """
         self._require_repository()
-        lines = [*self._save_files(allows_empty=False, is_urgent=True)]
+        lines = [*self._save_files(allows_empty=False, is_exact=True, users_wait=users_wait)]
         # `hamgr status` takes values such as the recoverable period from the output of the job's
         # last run. Print them in this run too, or they would vanish from the status.
         for line in self._with_shrinkage(lines):
@@ -346,7 +347,9 @@ class AppBackupRun:
         snapshot = ResticSnapshot(summary.snapshot_id, at, self._secrets.identity, tags)
         self._repository.snapshots.append(snapshot)
 
-    def _save_files(self, *, allows_empty: bool, is_urgent: bool = False) -> Iterator[str]:
+    def _save_files(
+        self, *, allows_empty: bool, is_exact: bool = False, users_wait: bool = False
+    ) -> Iterator[str]:
         app = self._app
         if not app.saved_directories:
             yield "the configuration is saved"
@@ -361,14 +364,16 @@ class AppBackupRun:
                     f"{app.files}/{name} has become empty",
                     "run `hamgr app restore`, or `hamgr app backup --accept-deletion`",
                 )
-        within_s = 0 if is_urgent else CATCH_UP_S
-        result = self._scan(used, within_s)
+        # Users need not wait for a copy that was already out of date in the preceding backup.
+        has_read_mount = last is not None and not last.value("source")
+        within_s = 0 if users_wait and has_read_mount else CATCH_UP_S
+        result = self._scan(used, within_s, users_wait=users_wait)
         new = self._repository.part(FILES)[-1]
-        # Take a second snapshot if the first is not good enough. An operation (`is_urgent`) needs
+        # Take a second snapshot if the first is not good enough. An operation (`is_exact`) needs
         # an exact snapshot, and the tag `unchecked` means that changes may have been missed. Other
         # runs need a snapshot in a recoverable period. The first snapshot after a gap is in none
         # (it has no tag `since`), and the second starts a new period.
-        if new.value("unchecked") if is_urgent else not new.value("since"):
+        if new.value("unchecked") if is_exact else not new.value("since"):
             self._scan(used, within_s)
         yield from self._period_values()
         # Report the first snapshot's result. The second scan above would count no new files.
@@ -431,7 +436,7 @@ class AppBackupRun:
             return ""
         return last.value("since") or str(int(began))
 
-    def _scan(self, used: set[str], within_s: float) -> str:
+    def _scan(self, used: set[str], within_s: float, *, users_wait: bool = False) -> str:
         """Take a snapshot of the files, and return a message that says how many were saved.
 
         Waits up to `within_s` seconds for this node's copy of the files to be up to date, and
@@ -439,6 +444,12 @@ class AppBackupRun:
         """
         due_at = time.time()
         source = current_files(self._app.files, within_s)
+        if users_wait and not needs_one_scan(self._repository.part(FILES), source):
+            raise AppError(
+                "the backup would keep users waiting for unchanged files, because it has just "
+                "moved to another copy of them",
+                "see `hamgr status`, and repeat the command",
+            )
         if source.obstacle:
             show(f"reading the files through the mount, because {source.obstacle}")
         top = source.directory
@@ -680,9 +691,10 @@ def saved_configuration(
     )
 
 
-def _execute(_: BackUpFiles, context: TaskContext) -> str:
+def _execute(task: BackUpFiles, context: TaskContext) -> str:
     await_mount(context.app)
-    return AppBackupRun(context.app, context.secrets, context.progress).save_directories()
+    run = AppBackupRun(context.app, context.secrets, context.progress)
+    return run.save_directories(users_wait=task.users_wait)
 
 
 def main(name: str, *arguments: str) -> None:

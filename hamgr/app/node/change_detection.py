@@ -48,8 +48,7 @@ def prepare_detection(
     """
     if not snapshots:
         return ChangeDetection()
-    own = (each for each in reversed(snapshots) if each.value("source") == source.copy_id)
-    if (parent := next(own, None)) is None:
+    if (parent := _latest_from(snapshots, source)) is None:
         last = snapshots[-1]
         since = last.value("unchecked") or str(min(last.began, time.time()) - CLOCK_ERROR_S)
         return ChangeDetection(last, (f"--parent={last.id}", "--ignore-inode"), since)
@@ -57,6 +56,19 @@ def prepare_detection(
     if since and not _renew_change_times(source.directory, names, float(since)):
         return ChangeDetection(options=("--force",))
     return ChangeDetection(parent, (f"--parent={parent.id}",))
+
+
+def needs_one_scan(snapshots: Sequence[ResticSnapshot], source: CurrentFiles) -> bool:
+    """Return whether one scan of `source` gives an exact snapshot, and reads only changed files."""
+    parent = _latest_from(snapshots, source)
+    return parent is not None and not parent.value("unchecked")
+
+
+def _latest_from(
+    snapshots: Sequence[ResticSnapshot], source: CurrentFiles
+) -> ResticSnapshot | None:
+    own = (each for each in reversed(snapshots) if each.value("source") == source.copy_id)
+    return next(own, None)
 
 
 def _renew_change_times(top: Path, names: Sequence[str], since: float) -> bool:

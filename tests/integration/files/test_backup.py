@@ -3,13 +3,16 @@
 import os
 import tempfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from hamgr.app.node import backup, change_detection, hard_links, repository
 from hamgr.app.node.backup import CREATE
+from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
 from hamgr.drivers.replicated_directory import local_copy
 from tests.integration.files.joined import as_joined
@@ -52,6 +55,24 @@ def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SavedVol
     monkeypatch.setattr(backup, "CATCH_UP_S", 0)
     with running_volume() as nodes:
         yield SavedVolume(nodes, tmp_path)
+
+
+@contextmanager
+def recorded_scans() -> Iterator[list[int]]:
+    """Yield a list that gets the number of files that each scan has read. hamgr must not walk."""
+    scans = []
+    read = backup.AppBackupRun._read
+
+    def recorded(*arguments: Any) -> Any:
+        summary = read(*arguments)
+        scans.append(summary.total_files_processed - summary.files_unmodified)
+        return summary
+
+    with (
+        patch.object(backup.AppBackupRun, "_read", recorded),
+        patch.object(change_detection, "walk_subdirectory", side_effect=AssertionError),
+    ):
+        yield scans
 
 
 def miss_a_write(volume: SavedVolume) -> None:
@@ -136,6 +157,34 @@ def test_backups_after_a_fill_keep_the_change_times(volume: SavedVolume) -> None
     volume.back_up(n2)
     assert volume.latest() == ("n2", dict.fromkeys("abc", "new"))
     assert change_times() == before
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("earlier_backups", [0, 1])
+def test_backup_for_which_users_wait_scans_once_and_reads_only_changes(
+    volume: SavedVolume, earlier_backups: int
+) -> None:
+    """All files are new, as after a bulk fill, and the job has just moved to n2."""
+    n1, n2, _ = volume.nodes
+    for name in "abc":
+        (volume.uploads / name).write_text("old")
+    volume.back_up(n1, CREATE)
+    for _ in range(earlier_backups):
+        volume.back_up(n2)
+
+    def save(*, users_wait: bool) -> None:
+        with as_joined(n2), patch.object(repository, "CACHE", n2.home / "cache"):
+            volume.saved.job().save_directories(users_wait=users_wait)
+
+    with recorded_scans() as scans, pytest.raises(AppError):
+        save(users_wait=True)
+    assert scans == []
+    save(users_wait=False)
+    (volume.uploads / "a").write_text("new")
+    with recorded_scans() as scans:
+        save(users_wait=True)
+    assert scans == [1]
+    assert volume.latest() == ("n2", {"a": "new", "b": "old", "c": "old"})
 
 
 @pytest.mark.affected

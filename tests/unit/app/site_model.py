@@ -360,7 +360,7 @@ class Nodes(_Part):
 
     def _without_effect(self, task: object) -> None: ...
 
-    _CreateRepository = _AddLogin = _CompareVersion = _without_effect
+    _BackUpFiles = _CreateRepository = _AddLogin = _CompareVersion = _without_effect
     _RevokeAccess = _RevokePasswords = _StageFiles = _DiscardStagedFiles = _without_effect
 
     def _SetPassword(self, request: object) -> None:

@@ -67,9 +67,30 @@ def test_next_worker_awaits_the_result_of_a_running_migration(site):
     assert site.is_served and not site.is_new and not deaths
 
 
+def test_backup_in_the_downtime_follows_one_while_users_are_served(site):
+    backups = []
+
+    def note(request):
+        if isinstance(request, tasks.BackUpFiles):
+            backups.append((site.is_served, request.users_wait))
+
+    site.execute = note
+    done(site.cluster, UpgradeApp("crm", RELEASE))
+    assert backups == [(True, False), (False, True)]
+
+
+def test_failed_early_backup_disturbs_no_user(site):
+    site.failing = "BackUpFiles"
+    assert site.cluster.operate(UpgradeApp("crm", RELEASE)).state == "failed"
+    assert site.is_served and not site.is_new and not site.cluster.nodes_logging("RUN stop")
+
+
 @pytest.mark.parametrize("failing", ["RehearseUpgrade", "BackUpFiles", "MigrateData", "health"])
 def test_failure_ends_with_the_former_version(site, failing):
-    site.failing = failing
+    def fail_unless_early_backup(request):
+        site.failing = "" if request == tasks.BackUpFiles(users_wait=False) else failing
+
+    site.execute = fail_unless_early_backup
     assert site.cluster.operate(UpgradeApp("crm", RELEASE)).state == "failed"
     assert site.is_served and not site.is_new and not site.is_migrated
     assert bool(site.cluster.nodes_logging("RUN stop")) == (failing != "RehearseUpgrade")
