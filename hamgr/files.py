@@ -7,6 +7,7 @@ event loop must not call them, except with `durable=False` for a file in memory.
 
 import errno
 import os
+import shutil
 import stat
 from collections.abc import Container, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -150,13 +151,36 @@ def sync_tree(path: Path, skipped: Container[str] = ()) -> None:
 
     `skipped` has names in the directory itself, such as a lost+found that only root can read.
     """
-    for entry in [each for each in os.scandir(path) if each.name not in skipped]:
-        with suppress(FileNotFoundError):
-            if entry.is_dir(follow_symlinks=False):
-                sync_tree(Path(entry))
-            elif entry.is_file(follow_symlinks=False):
-                _sync(entry.path, os.O_NOFOLLOW | os.O_NONBLOCK)
+    with os.scandir(path) as entries:
+        for entry in (each for each in entries if each.name not in skipped):
+            with suppress(FileNotFoundError):
+                if entry.is_dir(follow_symlinks=False):
+                    sync_tree(Path(entry))
+                elif entry.is_file(follow_symlinks=False):
+                    _sync(entry.path, os.O_NOFOLLOW | os.O_NONBLOCK)
     sync_directory(path)
+
+
+def remove_tree(
+    path: str | Path, *, ignore_errors: bool = False, dir_fd: int | None = None
+) -> None:
+    """Like `shutil.rmtree`, which would need 160 MiB for a million files in one directory."""
+    # Leave the errors to rmtree, and also any entry that a listing skips because of the deletions.
+    with suppress(OSError):
+        _remove_files(str(path), dir_fd)
+    shutil.rmtree(path, ignore_errors=ignore_errors, dir_fd=dir_fd)
+
+
+def _remove_files(name: str, parent: int | None) -> None:
+    with (
+        _opened(name, os.O_DIRECTORY | os.O_NOFOLLOW, parent) as directory,
+        os.scandir(directory) as entries,
+    ):
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                _remove_files(entry.name, directory)
+            else:
+                os.unlink(entry.name, dir_fd=directory)
 
 
 def _sync(name: str, flags: int, directory: int | None = None) -> None:

@@ -2,11 +2,12 @@
 
 import errno
 import os
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
-from hamgr.files import RESERVE, make_directory, reserve_space, sync_tree, write_file
+from hamgr.files import RESERVE, make_directory, remove_tree, reserve_space, sync_tree, write_file
 
 pytestmark = pytest.mark.quick
 
@@ -105,3 +106,29 @@ def test_full_file_system_takes_space_from_the_reserve(tmp_path, monkeypatch):
     write_file(tmp_path / "below/file", b"new", durable=False)
     assert (tmp_path / "below/file").read_bytes() == b"new"
     assert reserve.stat().st_size == size
+
+
+def test_tree_is_removed_without_following_links(tmp_path):
+    for name in ("tree/below", "other"):
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / name / "file").touch()
+    for name in ("link", "tree/link"):
+        (tmp_path / name).symlink_to(tmp_path / "other")
+    with pytest.raises(OSError):
+        remove_tree(tmp_path / "link")
+    remove_tree(tmp_path / "tree")
+    remove_tree(tmp_path / "tree", ignore_errors=True)
+    assert sorted(os.listdir(tmp_path)) == ["link", "other"]
+    assert os.listdir(tmp_path / "other") == ["file"]
+
+
+@pytest.mark.parametrize("function", [sync_tree, remove_tree])
+def test_large_directory_is_not_held_in_memory(tmp_path, monkeypatch, function):
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    for number in range(500):
+        (tmp_path / f"{number:0200}").touch()
+    tracemalloc.start()
+    function(tmp_path)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 50_000

@@ -48,7 +48,7 @@ from hamgr.config.apps.restrictions import restriction_rules
 from hamgr.config.schema import Config
 from hamgr.databases.backup.scratch import copy_reserve
 from hamgr.databases.postgresql.settings import PostgresqlSettings
-from hamgr.files import make_directory, write_file
+from hamgr.files import make_directory, remove_tree, write_file
 from hamgr.model.database.backups import TaskKind
 from hamgr.model.errors import Finding
 from hamgr.model.types import SECOND
@@ -179,7 +179,7 @@ class AppCopy:
             if os.path.samefile(self._namespace, "/proc/self/ns/net"):
                 raise AppError("this node cannot create a network namespace, which a copy needs")
             write_file(RUN_ROOT / self._unit / "url", self.app.url.encode(), durable=False)
-            shutil.rmtree(self.directory, ignore_errors=True)
+            remove_tree(self.directory, ignore_errors=True)
             self._write_files()
             yield
             is_kept = self.listener is not None

@@ -19,6 +19,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamgr.app.node.mirror import as_user
+from hamgr.files import remove_tree
 
 
 class Permissions(Struct, frozen=True):
@@ -100,7 +101,7 @@ def remove_entry(directory: int, name: str) -> None:
     """Delete an entry of any type, if it exists."""
     if status := status_of(directory, name):
         if stat.S_ISDIR(status.st_mode):
-            shutil.rmtree(name, dir_fd=directory)
+            remove_tree(name, dir_fd=directory)
         else:
             os.unlink(name, dir_fd=directory)
 

@@ -22,6 +22,7 @@ from hamgr.app.secrets import AppError
 from hamgr.drivers.replicated_directory.brick_format import TreeItem, sync_file_system
 from hamgr.drivers.replicated_directory.bulk import FILES_MIN
 from hamgr.drivers.replicated_directory.local_copy import OutdatedCopy, current_files
+from hamgr.files import remove_tree
 
 _CATCH_UP_S = 30
 _RECENT_NS = 2 * 10**9
@@ -166,7 +167,7 @@ class Mirror:
             if is_directory and any(each.startswith(f"{entry.path}/") for each in self._excluded):
                 continue
             with as_user(self._owner), suppress(FileNotFoundError):
-                (shutil.rmtree if is_directory else os.unlink)(self._target / entry.path)
+                (remove_tree if is_directory else os.unlink)(self._target / entry.path)
             self._manifest.remove_copy(entry)
 
     def _copy(self, entry: ManifestEntry) -> None:

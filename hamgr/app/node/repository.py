@@ -11,7 +11,6 @@ import math
 import os
 import pwd
 import re
-import shutil
 import stat
 import tempfile
 import threading
@@ -35,7 +34,7 @@ from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import AppBackup
 from hamgr.config.schema import Config
-from hamgr.files import directory_of, make_directory, sync_directory
+from hamgr.files import directory_of, make_directory, remove_tree, sync_directory
 from hamgr.model.database.backups import Period
 from hamgr.model.retention import ContentCount
 from hamgr.model.types import SECOND
@@ -605,7 +604,7 @@ class AppRepository:
             if not point.has_code_from(snapshot, name):
                 _remove(fresh / name)
         _merge(fresh, target, is_better)
-        shutil.rmtree(fresh)
+        remove_tree(fresh)
 
     def _differences(
         self, paths: Sequence[str], base: ResticSnapshot, other: ResticSnapshot
@@ -752,7 +751,7 @@ def _merge(source: Path, target: Path, is_better: Callable[[float, float], bool]
 
 
 def _remove(path: Path) -> None:
-    (shutil.rmtree if stat.S_ISDIR(path.lstat().st_mode) else os.unlink)(path)
+    (remove_tree if stat.S_ISDIR(path.lstat().st_mode) else os.unlink)(path)
 
 
 def _raise(error: OSError) -> None:

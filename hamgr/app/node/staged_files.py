@@ -44,7 +44,7 @@ from hamgr.config.apps.application import COPIES, FILES_JOB, Application
 from hamgr.config.schema import Config
 from hamgr.databases.backup.scratch import copy_reserve
 from hamgr.drivers.replicated_directory.local_copy import CurrentFiles, OutdatedCopy, current_files
-from hamgr.files import make_directory, sync_tree
+from hamgr.files import make_directory, remove_tree, sync_tree
 from hamgr.options.permissions import unsafe_path
 from hamgr.options.times import format_time
 from hamgr.status.formatting import format_size
@@ -175,7 +175,7 @@ class StagedFiles:
             return ""
         self._plan(is_stopped=True)
         self._directory.apply(operation_id, self._progress)
-        shutil.rmtree(_lists_directory(self._app), ignore_errors=True)
+        remove_tree(_lists_directory(self._app), ignore_errors=True)
         header = self._directory.header() or PlanHeader()
         notes = (header.caveat, f"the replaced files are in {self._directory.old}")
         return "; ".join(filter(None, notes))
@@ -420,7 +420,7 @@ def _scratch(app: Application, size: int) -> Iterator[Path]:
     make_directory(path.parent, 0o711)
     if problem := unsafe_path(str(path.parent)):
         raise AppError(f"another user controls {path.parent}: {problem.cause}", problem.remedy)
-    shutil.rmtree(path, ignore_errors=True)
+    remove_tree(path, ignore_errors=True)
     _require_room(path.parent, size)
     path.mkdir(0o700)
     with opened_below(path) as descriptor:
@@ -430,7 +430,7 @@ def _scratch(app: Application, size: int) -> Iterator[Path]:
         try:
             yield path
         finally:
-            shutil.rmtree(path, ignore_errors=True)
+            remove_tree(path, ignore_errors=True)
 
 
 def discard(app: Application) -> None:
@@ -438,7 +438,7 @@ def discard(app: Application) -> None:
     for path in Path(app.files).glob(f"{RESTORE_PREFIX}*"):
         RestoreDirectory(path, pwd.getpwnam(app.user)).discard()
     for path in (_lists_directory(app), _scratch_directory(app)):
-        shutil.rmtree(path, ignore_errors=True)
+        remove_tree(path, ignore_errors=True)
 
 
 def execute(request: tasks.NodeTask[Any], context: TaskContext) -> str | None:

@@ -15,7 +15,6 @@ The functions raise OSError. The files then take the slow way.
 
 import itertools
 import os
-import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -39,7 +38,7 @@ from hamgr.drivers.replicated_directory.transfer import (
     new_transfer,
 )
 from hamgr.drivers.replicated_directory.volume import COPIES, FILL, INCOMING, SEED, Volume
-from hamgr.files import directory_of
+from hamgr.files import directory_of, remove_tree
 from hamgr.waiting import wait_while
 
 FILES_MIN = 500
@@ -98,13 +97,13 @@ def serve(volume: Volume) -> None:
     """Do a running copy's part in the transfers that exist, and remove what earlier ones left."""
     errors = []
     for name, work in ((SEED, _serve_seed), (FILL, _serve_fill)):
-        shutil.rmtree(volume.directory / INCOMING, ignore_errors=True)
+        remove_tree(volume.directory / INCOMING, ignore_errors=True)
         try:
             if os.path.lexists(volume.directory / "brick" / name):
                 _take_part(volume, name, work)
         except OSError as error:
             errors.append(error)
-    shutil.rmtree(volume.directory / INCOMING, ignore_errors=True)
+    remove_tree(volume.directory / INCOMING, ignore_errors=True)
     if errors:
         raise errors[-1]
 

@@ -8,7 +8,6 @@ attributes of GlusterFS. Its argument is `Volume.directory`. The functions raise
 import itertools
 import os
 import pwd
-import shutil
 import stat
 import sys
 import time
@@ -25,6 +24,7 @@ from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_
 from hamgr.drivers.replicated_directory.copies import Copy
 from hamgr.drivers.replicated_directory.transfer import DISCARDED_PREFIX
 from hamgr.drivers.replicated_directory.volume import COPY_STATE, PLAIN, Volume
+from hamgr.files import remove_tree
 from hamgr.model.errors import HamgrError
 
 _DISCARDED = "discarded"
@@ -180,7 +180,7 @@ def clean_up(directory: Path) -> None:
             (directory / _CONVERTED).unlink()
         for entry in (directory / _DISCARDED).glob("*"):
             if stat.S_ISDIR(entry.lstat().st_mode):
-                shutil.rmtree(entry)
+                remove_tree(entry)
             else:
                 entry.unlink()
 

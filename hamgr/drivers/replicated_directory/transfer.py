@@ -9,7 +9,6 @@ All functions raise OSError, also if a participant has failed or stays silent.
 
 import itertools
 import os
-import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +19,7 @@ from msgspec import DecodeError, Struct, json, msgpack
 from msgspec.structs import replace
 
 from hamgr.drivers.replicated_directory.brick_format import TreeItem, pinned
+from hamgr.files import remove_tree
 from hamgr.model.types import NodeName
 from hamgr.waiting import wait_while
 
@@ -189,7 +189,7 @@ def _discard(path: Path) -> None:
     with os.scandir(path.parent) as children:
         for child in children:
             if child.name.startswith(DISCARDED_PREFIX):
-                shutil.rmtree(child, ignore_errors=True)
+                remove_tree(child, ignore_errors=True)
 
 
 def _segments(items: Iterable[TreeItem]) -> Iterator[list[TreeItem]]:

@@ -10,7 +10,6 @@ forgotten events.
 
 import errno
 import os
-import shutil
 import sqlite3
 import stat
 import time
@@ -23,10 +22,12 @@ from hamgr.drivers.replicated_directory import brick_format, bulk
 from hamgr.drivers.replicated_directory.brick_format import BrickEntry, TreeItem
 from hamgr.drivers.replicated_directory.brick_walk import opened, path_of
 from hamgr.drivers.replicated_directory.volume import FILL, SEED
+from hamgr.files import remove_tree
 
 _TOP = Path()
 _FILLED = ".hamgr-growth"
 _RESERVED = (".glusterfs", ".meta", FILL, SEED, _FILLED)
+_PAGE_ROWS = 1000
 _TICK_S = 0.02
 """It exceeds the resolution of change times."""
 
@@ -76,7 +77,7 @@ class TreeCopy:
     def fill(self) -> None:
         """Give an empty volume all entries in bulk. `update` must follow."""
         with suppress(FileNotFoundError):
-            shutil.rmtree(self._target / _FILLED)
+            remove_tree(self._target / _FILLED)
         self._records.execute("BEGIN")
         bulk.fill(self._target, self._items(_TOP), self._target / _FILLED)
         self._record(_TOP, None)
@@ -104,7 +105,7 @@ class TreeCopy:
             for name in [] if self.is_empty else os.listdir(filled):
                 self._on_step()
                 os.rename(filled / name, self._target / name)
-            shutil.rmtree(filled)
+            remove_tree(filled)
 
     def _changes(self) -> dict[Path, bool]:
         """Return the changed entries, and whether each may have been replaced."""
@@ -149,8 +150,8 @@ class TreeCopy:
             yield _entry(source, path, status)
             if stat.S_ISDIR(status.st_mode):
                 self._watch(path, source)
-                for name in set(os.listdir(source)):
-                    yield from self._items(path / name)
+                for child in self._unrecorded(path, source):
+                    yield from self._items(child)
             elif stat.S_ISREG(status.st_mode):
                 yield from self._content(source)
 
@@ -181,18 +182,26 @@ class TreeCopy:
 
     def _update_children(self, path: Path, source: Path) -> None:
         self._watch(path, source)
-        stamps = self._children(path)
+        for name, known in self._children(path):
+            self._on_step()
+            with suppress(FileNotFoundError):
+                status = os.lstat(source / name)
+                if known == _stamp(status) and not stat.S_ISDIR(status.st_mode):
+                    continue
+            self._update(path / name, is_deep=True)
+        for child in self._unrecorded(path, source):
+            self._update(child, is_deep=True)
+
+    def _unrecorded(self, path: Path, source: Path) -> Iterator[Path]:
+        """Yield the entries of a directory that have no row when their turn comes.
+
+        That also leaves out a name which the listing repeats because it was created again.
+        """
         with os.scandir(source) as children:
             for child in children:
                 self._on_step()
-                known = stamps.pop(child.name, "")
-                with suppress(FileNotFoundError):
-                    status = child.stat(follow_symlinks=False)
-                    if known == _stamp(status) and not stat.S_ISDIR(status.st_mode):
-                        continue
-                self._update(path / child.name, is_deep=True)
-        for name in stamps:
-            self._update(path / name, is_deep=True)
+                if self._row(path / child.name)[0] is None:
+                    yield path / child.name
 
     def _write(self, path: Path, source: Path, status: os.stat_result) -> None:
         began = time.monotonic()
@@ -218,7 +227,7 @@ class TreeCopy:
         if self._row(path)[0] is None:
             return
         self._on_step()
-        for name in self._children(path):
+        for name, _ in self._children(path):
             self._remove(path / name)
         self._record(path, None)
         with opened(self._target, path.parent) as parent:
@@ -236,10 +245,15 @@ class TreeCopy:
     def _is_directory(self, path: Path) -> bool:
         return self._row(path)[1]
 
-    def _children(self, path: Path) -> dict[str, str]:
-        query = "SELECT name, stamp FROM entries WHERE parent = ?"
-        rows = self._records.execute(query, (bytes(path),))
-        return {os.fsdecode(name): stamp for name, stamp in rows if name}
+    def _children(self, path: Path) -> Iterator[tuple[str, str]]:
+        """Yield the recorded names in a directory with their stamps. The caller may change rows."""
+        query = (
+            "SELECT name, stamp FROM entries WHERE parent = ? AND name > ? ORDER BY name LIMIT ?"
+        )
+        last = b""
+        while rows := self._records.execute(query, (bytes(path), last, _PAGE_ROWS)).fetchall():
+            yield from ((os.fsdecode(name), stamp) for name, stamp in rows)
+            last = rows[-1][0]
 
     def _record(self, path: Path, status: os.stat_result | None) -> None:
         values = (_stamp(status), stat.S_ISDIR(status.st_mode)) if status else ("", path == _TOP)
