@@ -189,7 +189,7 @@ def _discard(path: Path) -> None:
     with os.scandir(path.parent) as children:
         for child in children:
             if child.name.startswith(DISCARDED_PREFIX):
-                remove_tree(child, ignore_errors=True)
+                remove_tree(child.path, ignore_errors=True)
 
 
 def _segments(items: Iterable[TreeItem]) -> Iterator[list[TreeItem]]:
