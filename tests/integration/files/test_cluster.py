@@ -13,7 +13,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.drivers.replicated_directory.volume import unit_name
+from hamgr.drivers.replicated_directory.local_copy import RUN_DIR
+from hamgr.drivers.replicated_directory.volume import directory_of, unit_name
 from tests.integration.app.backups import moment, restore_command
 from tests.integration.app.harness import App
 from tests.integration.files import adopted, single_server
@@ -45,6 +46,31 @@ def test_backup_reads_the_copy_of_its_node_also_after_a_move(app: App) -> None:
         copy = json.loads(app.holder("backup").read(f"{adopted.BRICK}/.glusterfs/hamgr.json"))
         snapshots = json.loads(first.run(f"{restic} snapshots --no-lock --json --tag part=files"))
         assert f"source={copy['id']}" in snapshots[-1]["tags"]
+
+
+def test_link_makes_a_brick_create_no_file_outside_its_directory(app: App) -> None:
+    """See test_brick_confinement.py."""
+    first, second, _ = app.cluster.site.nodes
+    directory = directory_of(adopted.MOUNT)
+    own = f"{directory}/followed"
+    places = ("/etc", "/root", "/run", "/tmp", "/dev/shm", "/proc/1/root/etc", directory.parent)
+    outside = [f"{each}/followed" for each in places]
+    volfile = RUN_DIR / f"{directory.name}.mount.vol"
+    second.run(f"mkdir -p /mnt/stale; glusterfs -f {volfile} --negative-timeout=600 /mnt/stale")
+    try:
+        wait_for(lambda: not second.attempt("ls /mnt/stale").returncode, "the mount")
+        for number, target in enumerate((own, *outside)):
+            second.run(f"test ! -e /mnt/stale/link-{number}")
+            first.run(f"ln -s {target} {adopted.MOUNT}/link-{number}")
+            # Observe only the first node, because root on this one may follow the link itself.
+            second.attempt(f"touch /mnt/stale/link-{number}")
+        found = first.run(f"ls -d {own} {' '.join(outside)} 2>/dev/null || true")
+        assert found.split() == [own]
+    finally:
+        second.attempt("umount --lazy /mnt/stale")
+        first.run(f"rm -f {adopted.MOUNT}/link-*")
+        for node in app.cluster.site.nodes:
+            node.run(f"rm -f {own} {' '.join(outside)}")
 
 
 def wait_problem(app: App, code: str) -> None:
