@@ -377,6 +377,9 @@ class StagedFiles:
                 self._directory.opened(b"new", creates=True),
                 closing(sqlite3.connect(file)) as lists,
             ):
+                # By default, a power cut can undo the latest commit. The plan would then refer to
+                # empty lists, and the final scan would remove all files as newly added.
+                lists.execute("PRAGMA synchronous = EXTRA")
                 yield FileComparison(
                     lists=lists,
                     present=source.directory,

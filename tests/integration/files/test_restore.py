@@ -1,6 +1,7 @@
 """A restore writes only what differs, with the real GlusterFS and restic."""
 
 import os
+import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ from hamgr.drivers.replicated_directory import bulk
 from tests.integration.files.joined import as_joined
 from tests.integration.files.loopback import PATH, LoopbackNode, running_volume
 from tests.integration.files.transfers import SERVE, running
+from tests.integration.install.disks import Disk
 from tests.support.file_backups import USER, SavedApplication
 from tests.support.file_trees import DAMAGE, FILL, LATE, change, state
 
@@ -93,6 +95,27 @@ def test_differences_are_replaced_and_returned(volume: RestoredVolume, replacing
             files.put_back()
         assert state(volume.brick / "uploads") == before
     assert os.listdir(volume.brick / "sessions") == ["one"]
+
+
+@pytest.mark.nightly
+def test_comparison_survives_a_power_cut(volume: RestoredVolume, tmp_path: Path) -> None:
+    """The lists have another disk than the copy, so writing the plan does not flush them."""
+    disk = Disk(tmp_path / "system")
+    try:
+        disk.create(32)
+        shutil.rmtree(volume.nodes[0].home / "cache", ignore_errors=True)
+        (volume.nodes[0].home / "cache").symlink_to(disk.path)
+        change(volume.uploads, DAMAGE)
+        with volume.on(0) as files:
+            files.stage()
+        disk.cut_power()
+        disk.restart()
+        with volume.on(0) as files:
+            files.replace("7")
+    finally:
+        disk.remove()
+    assert (volume.brick / "uploads").exists()
+    volume.assert_restored()
 
 
 @pytest.mark.nightly
