@@ -23,7 +23,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamgr import programs
-from hamgr.drivers.replicated_directory.brick_walk import path_of
+from hamgr.drivers.replicated_directory.brick_walk import entries, path_of
 from hamgr.drivers.replicated_directory.volume import SERVER
 from hamgr.programs import Unlimited
 
@@ -32,6 +32,7 @@ TESTED_VERSIONS = (10,)
 ROOT_ID = uuid.UUID(int=1).bytes
 ID_ATTRIBUTE = "trusted.gfid"
 _HANDLES = ".glusterfs"
+_TREE = "tree"
 _TIMES_ATTRIBUTE = "trusted.glusterfs.mdata"
 _TIMES = struct.Struct("!BQ6q")
 """Version, flags, and the seconds and nanoseconds of the last change, modification and access."""
@@ -205,7 +206,7 @@ class StagedTree:
         """
         self._on_step = on_step
         self._directory = directory
-        self._tree = directory / "tree"
+        self._tree = directory / _TREE
         self._handles = directory / "handles"
         self._parent_id = parent_id
         self._unfinished: list[tuple[bytes, BrickEntry]] = []
@@ -278,6 +279,16 @@ class StagedTree:
         """Set the metadata of the entries from `depth` on, whose content is complete."""
         while len(self._unfinished) > depth:
             set_metadata(*self._unfinished.pop())
+
+
+def remove_placed_handles(directory: Path, brick: Path) -> None:
+    """Undo an interrupted `StagedTree.place` for the entries that are still in `directory`."""
+    tree = directory / _TREE
+    for path in entries(tree, Path(), ()):
+        # An entry lacks its ID if the staging was interrupted, and its handle if that is unplaced.
+        with suppress(OSError):
+            identity = os.getxattr(tree / path, ID_ATTRIBUTE, follow_symlinks=False)
+            (brick / _HANDLES / handle_name(uuid.UUID(bytes=identity))).unlink()
 
 
 def create_entry(path: bytes, entry: BrickEntry) -> None:

@@ -36,7 +36,9 @@ from hamgr.drivers.replicated_directory.transfer import (
     TransferAnswer,
     TransferOrder,
     TransferPhase,
+    discard_transfer,
     new_transfer,
+    remove_discarded,
 )
 from hamgr.drivers.replicated_directory.volume import COPIES, FILL, INCOMING, SEED, Volume
 from hamgr.files import directory_of
@@ -48,6 +50,8 @@ _CONNECT_S = 20.0
 """In a new volume, the third brick can start several seconds after the mount."""
 _PLACED = "placed"
 """The directory in a fill's transfer that gets the tree."""
+STAGED_FILL = "fill"
+"""The directory in INCOMING in which a host stages a fill."""
 
 
 def fill(mount: Path, items: Iterable[TreeItem], target: Path) -> None:
@@ -57,6 +61,9 @@ def fill(mount: Path, items: Iterable[TreeItem], target: Path) -> None:
     Any node can call this, but only one at a time.
     """
     if wait_while(lambda: lacks_copy(mount), _CONNECT_S):
+        # An interrupted fill can have placed the whole tree, and the slow way needs that space.
+        with suppress(OSError):
+            discard_transfer(mount / FILL)
         raise ConnectionError("a copy of the files is offline")
     with new_transfer(mount / FILL, TransferOrder()) as transfer:
         placed = transfer.directory / _PLACED
@@ -98,15 +105,23 @@ def serve(volume: Volume) -> None:
     """Do a running copy's part in the transfers that exist, and remove what earlier ones left."""
     errors = []
     for name, work in ((SEED, _serve_seed), (FILL, _serve_fill)):
-        shutil.rmtree(volume.directory / INCOMING, ignore_errors=True)
+        _remove_incoming(volume)
         try:
             if os.path.lexists(volume.directory / "brick" / name):
                 _take_part(volume, name, work)
         except OSError as error:
             errors.append(error)
-    shutil.rmtree(volume.directory / INCOMING, ignore_errors=True)
+    _remove_incoming(volume)
     if errors:
         raise errors[-1]
+
+
+def _remove_incoming(volume: Volume) -> None:
+    incoming = volume.directory / INCOMING
+    # An interrupted placement has left handles in the brick, which would keep the contents on the
+    # disk forever. Only a fill's handles may be removed: the IDs of a seed are in use.
+    brick_format.remove_placed_handles(incoming / STAGED_FILL, volume.directory / "brick")
+    shutil.rmtree(incoming, ignore_errors=True)
 
 
 def _take_part(volume: Volume, name: str, work: Callable[[Volume, Transfer], None]) -> None:
@@ -130,6 +145,9 @@ def _take_part(volume: Volume, name: str, work: Callable[[Volume, Transfer], Non
         # The receiver of a seed does not wait for the sender's answer before it ends the transfer.
         with suppress(OSError):
             transfer.answer(volume.node, TransferAnswer(TransferPhase.DONE))
+            # A mount lists a directory from one copy, preferably the local one. If the sender's
+            # copy had not placed an interrupted fill, only the other hosts can see those files.
+            remove_discarded(mount)
 
 
 def _serve_fill(volume: Volume, transfer: Transfer) -> None:
@@ -142,10 +160,12 @@ def _serve_fill(volume: Volume, transfer: Transfer) -> None:
         # The application's user can have given the transfer's name to a directory of its own.
         if parent_id != os.getxattr(transfer.directory / _PLACED, "glusterfs.gfid"):
             raise OSError(f"{FILL} has been replaced")
-        (volume.directory / INCOMING).mkdir(0o700)
+        directory = volume.directory / INCOMING / STAGED_FILL
+        directory.parent.mkdir(0o700)
+        directory.mkdir()
         # In a brick that has had many files, placing takes one synchronous rename for each file.
         on_step = partial(transfer.note_progress, volume.node)
-        staged = StagedTree(volume.directory / INCOMING, parent_id, on_step)
+        staged = StagedTree(directory, parent_id, on_step)
         staged.write(itertools.chain([top], items))
         transfer.answer(volume.node, TransferAnswer(TransferPhase.STAGED))
         # Wait for the others, because only the mount can remove placed files, one by one.

@@ -163,7 +163,7 @@ class Transfer:
 @contextmanager
 def new_transfer(path: Path, order: TransferOrder) -> Iterator[Transfer]:
     """Have a transfer exist during the block. It replaces one that was interrupted."""
-    _discard(path)
+    discard_transfer(path)
     path.mkdir(0o700)
     try:
         with pinned(path) as directory:
@@ -174,7 +174,7 @@ def new_transfer(path: Path, order: TransferOrder) -> Iterator[Transfer]:
             yield Transfer(directory)
     finally:
         with suppress(OSError):
-            _discard(path)
+            discard_transfer(path)
 
 
 def _is_private(directory: Path) -> bool:
@@ -182,11 +182,17 @@ def _is_private(directory: Path) -> bool:
     return not (status.st_uid or status.st_mode & 0o077)
 
 
-def _discard(path: Path) -> None:
+def discard_transfer(path: Path) -> None:
+    """Remove a transfer if it exists, and what remains of earlier ones."""
     # Rename first, so that the name is free even if some files cannot be removed yet.
     with suppress(FileNotFoundError):
         path.rename(path.with_name(DISCARDED_PREFIX + os.urandom(4).hex()))
-    with os.scandir(path.parent) as children:
+    remove_discarded(path.parent)
+
+
+def remove_discarded(mount: Path) -> None:
+    """Remove the files of former transfers, as far as this mount lists them."""
+    with os.scandir(mount) as children:
         for child in children:
             if child.name.startswith(DISCARDED_PREFIX):
                 shutil.rmtree(child, ignore_errors=True)

@@ -5,6 +5,7 @@ import pwd
 import shutil
 import stat
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -118,6 +119,48 @@ def test_fill_that_one_copy_has_not_placed_is_not_published(nodes, tmp_path):
         assert not (node.directory / INCOMING).exists()
 
 
+def assert_only_data_uses_space(node: LoopbackNode) -> None:
+    assert not [*node.brick.glob(".hamgr-*")]
+    assert not (node.directory / INCOMING).exists()
+    assert not shell(f"find {node.brick}/.glusterfs/??/ -type f -links 1")
+
+
+@pytest.mark.parametrize("victim", [0, 2], ids=["sender", "receiver"])
+def test_crash_during_the_placement_leaves_no_files_behind(nodes, tmp_path, victim):
+    old = create_tree(tmp_path / "old")
+    crash = """
+def merge(source, *rest, original=bulk.brick_format._merge):
+    original(source, *rest) if source.name != "tree" else bulk.os._exit(1)
+bulk.brick_format._merge = merge
+"""
+    others = [node for node in nodes if node is not nodes[victim]]
+    with ThreadPoolExecutor() as pool, running(SERVE, *others):
+        with running(crash + SERVE, nodes[victim]):
+            copying = pool.submit(mirror_to(nodes[0], old).update)
+        with running(SERVE, nodes[victim]):
+            copying.result()
+    with running(SERVE, *nodes):
+        Mirror(old, nodes[0].mount / "next", pwd.getpwnam(USER), "t", is_replicated=True).update()
+    for node in nodes:
+        node.start("heal")
+    wait_for(lambda: not any(node.backlog() for node in nodes), "the healing", 60)
+    for node in nodes:
+        assert described(node.brick / "data") == described(old)
+        assert_only_data_uses_space(node)
+
+
+def test_interrupted_fill_is_removed_although_a_copy_is_offline(nodes, monkeypatch):
+    n1, n2, n3 = nodes
+    (n1.mount / FILL).mkdir(0o700)
+    create_tree(n1.mount / FILL / "placed")
+    n1.kill()
+    monkeypatch.setattr(bulk, "_CONNECT_S", 0)
+    wait_for(lambda: bulk.lacks_copy(n2.mount), "the loss of the copy")
+    with pytest.raises(ConnectionError):
+        bulk.fill(n2.mount, [], n2.mount / "data")
+    assert_only_data_uses_space(n3)
+
+
 @pytest.mark.affected
 def test_user_can_neither_order_nor_read_a_transfer(nodes):
     mount = nodes[0].mount
@@ -149,8 +192,8 @@ def test_seeded_copy_gets_what_changed_during_the_reading(nodes, monkeypatch):
         (read / "two").write_text("X/two")
         (last / "temporary").touch()
 
-    def read_brick(*arguments, original=brick_format.read_brick):
-        for item in original(*arguments):
+    def read_brick(*arguments, original=brick_format.read_brick, **options):
+        for item in original(*arguments, **options):
             yield item
             if getattr(item, "name", b"") == current.name.encode():
                 change()

@@ -20,7 +20,7 @@ SERVE = """
 wait_until(lambda: worker._transfers(volume.directory), 120)
 wait_until(lambda: any(
     "trusted.hamgr.order" in bulk.os.listxattr(each)
-    for each in volume.directory.glob("brick/.hamgr-*")
+    for each in volume.directory.glob("brick/.hamgr-*") if each.name in (bulk.FILL, bulk.SEED)
 ), 120)
 bulk.serve(volume)
 """
