@@ -24,21 +24,29 @@ def notes(volumes: Mapping[str, int] | None = None) -> Iterator[App]:
     with formed_cluster(Notes(), volumes=volumes) as cluster:
         cluster.app.password = PASSWORD
         if not cluster.site.nodes[0].file(BRICK_UPLOADS).exists():
-            _adopt(cluster.app)
+            adopt(cluster.app)
         yield cluster.app
 
 
-def _adopt(app: App) -> None:
+def single_server(app: App, files: Mapping[str, bytes]) -> Adoption:
+    """Start the old installation with these uploads, and create the directory for backups."""
     node = app.cluster.site.nodes[0]
     old = SingleNotes()
     adoption = Adoption(app, old)
     adoption.start_single_server()
-    for name, content in OLD_FILES.items():
+    for name, content in files.items():
         file = node.file(old.files) / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(content)
     node.run(f"chown -R www-data: {old.files}; mkdir -p {REPOSITORY}")
     node.flush()
+    return adoption
+
+
+def adopt(app: App) -> None:
+    """Adopt a single server that has OLD_FILES."""
+    node = app.cluster.site.nodes[0]
+    adoption = single_server(app, OLD_FILES)
     with adoption.judged():
         output = node.run(adoption.command(f"--backup {REPOSITORY}"), INSTALL_S)
         print(output)  # noqa: T201 - pytest shows this only for a failed test
