@@ -53,12 +53,20 @@ class ProgressDeadline:
         self._limit_s = limit_s
         self._seen: set[Hashable] = set()
         self._deadline = math.inf
+        self._noted_at = 0.0
 
     def has_passed(self, position: Hashable, now: float, *, is_working: bool = False) -> bool:
-        """Note how far the work has come at a monotonic time, and return whether it has stalled."""
+        """Note how far the work has come at a monotonic time, and return whether it has stalled.
+
+        With `is_working`, the time since the last call does not count. The count does not begin
+        again, because work that keeps failing and being repeated would then never time out.
+        """
         # Extend the deadline only for a position that has never been seen. If any change counted, a
         # data transfer that keeps starting over would never time out.
-        if position not in self._seen or is_working:
+        if position not in self._seen:
             self._seen.add(position)
             self._deadline = now + self._limit_s
+        elif is_working:
+            self._deadline += now - self._noted_at
+        self._noted_at = now
         return now > self._deadline

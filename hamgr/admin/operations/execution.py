@@ -153,8 +153,9 @@ class OperationAttempt:
     ) -> None:
         """Like `require`, for work that grows with the data: limit only the time without progress.
 
-        Progress is an obstacle that has not been seen before, or a true result of `is_working`.
-        If the obstacle's text also changes for other reasons, `position` is compared in its place.
+        Progress is an obstacle that has not been seen before. If the obstacle's text also changes
+        for other reasons, `position` is compared in its place. The time in which `is_working` is
+        true does not count.
         """
         deadline = ProgressDeadline(self.timeout_s)
 

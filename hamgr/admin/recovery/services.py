@@ -24,7 +24,7 @@ from hamgr.model.database.state import State
 from hamgr.model.errors import HamgrError
 from hamgr.model.jobs import RunState
 from hamgr.model.types import GroupName, NodeName
-from hamgr.waiting import attempts
+from hamgr.waiting import ProgressDeadline, attempts
 
 _POLL_S = 1.0
 
@@ -65,14 +65,12 @@ def _wait(
 ) -> None:
     """Wait until there is no obstacle. The time in which `is_working` is true does not count."""
     shown = ""
-    polled_at = time.monotonic()
-    deadline = polled_at + timeout_s
+    deadline = ProgressDeadline(timeout_s)
     for _ in attempts(math.inf, _POLL_S):
-        now = time.monotonic()
+        has_worked = False
         try:
             found = [*obstacles()]
-            if is_working():
-                deadline += now - polled_at
+            has_worked = is_working()
         except AgentError as error:
             found = [f"the agent: {error}"]
         if not found:
@@ -80,9 +78,8 @@ def _wait(
         if found[0] != shown:
             shown = found[0]
             progress(f"waiting for {shown}")
-        if now >= deadline:
+        if deadline.has_passed(None, time.monotonic(), is_working=has_worked):
             break
-        polled_at = now
     raise HamgrError(
         f"still waiting for {shown}", f"see `hamgr status` and {GUIDE}, and repeat this command"
     )

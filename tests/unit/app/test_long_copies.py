@@ -94,6 +94,19 @@ def test_adoption_awaits_the_replicas_while_they_advance(member, copied, succeed
     assert (run.now >= COPY_S) == succeeds
 
 
+@pytest.mark.parametrize(
+    ("runs", "succeeds"),
+    [
+        pytest.param(lambda now: now > 10, True, id="runs"),
+        pytest.param(lambda now: now % 60 < 5, False, id="keeps failing"),
+    ],
+)
+def test_time_of_running_work_does_not_count(runs, succeeds, monkeypatch):
+    run = Attempt(monkeypatch, lambda now: now)
+    with nullcontext() if succeeds else pytest.raises(OperationError):
+        run.await_progress(lambda now: "no backup" if now < COPY_S else "", runs)
+
+
 def restart(run):
     run.remember = run.step = lambda name, action: action()
     database.RestartDatabase("crm-db", node="n2").run(run)
