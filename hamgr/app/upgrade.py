@@ -119,7 +119,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         """Have one node after the other change its software and pass the health check."""
         state = self.state
         self.cluster.releases.roll_out(state.number, self.request.release, state.back.serving)
-        self.cluster.nodes.record_version()
+        self.cluster.nodes.begin_backup(allows_empty=False)
 
     def check_present_version(self) -> None:
         """Refuse to upgrade if the present version already fails the health check.
@@ -283,7 +283,7 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
         """
         self.cluster.releases.roll_back(self.request.number, self.state.serving[::-1])
         self.state.is_withdrawn = True
-        self.cluster.nodes.record_version()
+        self.cluster.nodes.begin_backup(allows_empty=False)
 
     def stop(self) -> None:
         """Stop the application, and fail if an unreachable node may still be running it."""

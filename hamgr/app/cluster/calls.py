@@ -65,24 +65,20 @@ class NodeCalls:
         time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
         return self.call(BackUpFiles())
 
-    def begin_backup(self) -> None:
+    def begin_backup(self, *, allows_empty: bool = True) -> None:
         """Start a backup of the files and the application's version number, without waiting.
 
-        Call this after a restore or an upgrade. Until there is a new backup, a later restore would
-        bring back the files from before that operation. A failure to start is ignored, because the
-        next scheduled backup serves the same purpose.
-        """
-        with suppress(AgentError):
-            jobs.start(self.run.run_dir, self._backups, FILES_JOB, (ALLOW_EMPTY,))
+        Call this after a restore or a change of the version. A later restore takes the files and
+        the version of a time from the preceding backup, so it would bring back the files from
+        before that operation, or refuse the time as one of another version. A failure to start is
+        ignored, because the next scheduled backup serves the same purpose.
 
-    def record_version(self) -> None:
-        """Like `begin_backup`, after a change of the software that has left the data alone.
-
-        A restore takes the version of a time from the preceding backup. Without a new one, it would
-        refuse the times up to the next scheduled backup as those of another version.
+        Pass `allows_empty=False` if the operation has left the files alone, and thus cannot explain
+        a directory that has become empty.
         """
+        arguments = (ALLOW_EMPTY,) if allows_empty else ()
         with suppress(AgentError):
-            jobs.start(self.run.run_dir, self._backups, FILES_JOB, ())
+            jobs.start(self.run.run_dir, self._backups, FILES_JOB, arguments)
 
     def backup_s(self) -> float:
         """Return the seconds that the last backup of the files took, or 0."""

@@ -30,7 +30,6 @@ QUERIES = (
     *("is_pinned", "are_dropped"),
     *("stage", "has_backups", "announce", "settled_stage", "await_old_server", "order"),
     *("has_primary", "cancel", "version", "serving_nodes", "backup_s", "begin_backup"),
-    "record_version",
 )
 """The actions that cannot fail, because they wait for the local agent or ignore errors."""
 
@@ -315,8 +314,7 @@ class Nodes(_Part):
         return 1
 
     def end_tasks(self) -> None: ...
-    def begin_backup(self) -> None: ...
-    def record_version(self) -> None: ...
+    def begin_backup(self, *, allows_empty: bool = True) -> None: ...
 
     def _InitializeData(self, task: object) -> bool:
         self.site.schema = 1
