@@ -34,7 +34,7 @@ CONSENT_TTL: Duration = 5 * SECOND
 FORCE_TTL: Duration = 120 * SECOND
 """How long an operator's permission to bootstrap without some members lasts."""
 RESTORE_TTL: Duration = 300 * SECOND
-"""How long a member may take to become the founder for a restore (M27)."""
+"""How long a restore waits for its bootstrap while no member's shutdown advances (M27)."""
 COPY_EXPECTED_FOR: Duration = 10 * SECOND
 """How long a founder with restored data waits for a copy after the last peer has stopped (M29)."""
 RETRY = RetryPolicy(SECOND, 30 * SECOND)
@@ -151,6 +151,8 @@ class BootstrapObservation(Struct, frozen=True, kw_only=True, array_like=True):
     """The transactions that the server can pass on only in a full copy, as far as that is known."""
     awaits_copy: bool = False
     """The data is marked as restored and not yet copied, so it must get no commit (M29)."""
+    stop_progress: int = 0
+    """Changes whenever a shutdown of the server advances (M26)."""
 
 
 class BootstrapReport(Struct, frozen=True, kw_only=True, array_like=True):
@@ -398,6 +400,7 @@ class SelfElectingMember:
         self._proposed_at: Instant = 0
         self._forced_until: Instant = 0
         self._restoring_until: Instant = 0
+        self._stop_progress: dict[NodeName, int] = {}
         self.may_end_wait = False
         """The caller should remove the mark that `BootstrapObservation.awaits_copy` shows (M29)."""
         # A new process has no reports yet, and must not conclude that no peer runs.
@@ -514,6 +517,7 @@ class SelfElectingMember:
         # group, could replace the record with its own position.
         if self._has_committed and self._knows_record(now) and not self._foreign(peers):
             keeper.advance()
+        self._extend_restore(peers, now)
         own = self.report = replace(
             self.report,
             forced=now < self._forced_until,
@@ -643,6 +647,14 @@ class SelfElectingMember:
         """End the group with this member last, so that it is the founder of the next (M27)."""
         self._restoring_until = now + RESTORE_TTL
         self.report = replace(self.report, is_restoring=True)
+
+    def _extend_restore(self, peers: Mapping[NodeName, BootstrapReport], now: Instant) -> None:
+        """Keep a restore's request while a shutdown advances, which grows with the cache (M27)."""
+        reported = {each.node: each.server.stop_progress for each in (self.report, *peers.values())}
+        has_advanced = not reported.items() <= self._stop_progress.items()
+        self._stop_progress |= reported
+        if has_advanced and now < self._restoring_until:
+            self._restoring_until = now + RESTORE_TTL
 
     def _review_wait_for_copy(
         self, peers: Mapping[NodeName, BootstrapReport], now: Instant

@@ -411,7 +411,11 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
                 is_working=observation.phase in WORKING,
                 has_exited=observation.phase is ServerPhase.STOPPED and bool(observation.problem),
             )
-            observation = replace(observation, fails_logins=self._evidence.fails_logins)
+            observation = replace(
+                observation,
+                fails_logins=self._evidence.fails_logins,
+                stop_progress=server.stop_progress,
+            )
             if completed is None:
                 self._member.observe(observation, comparison)
             else:
@@ -578,7 +582,7 @@ def _without_offsets(report: BootstrapReport) -> BootstrapReport:
     """Omit the transactions, which change constantly and can wait for the next report."""
     return replace(
         report,
-        server=replace(report.server, transactions="", purged="", size_mb=0),
+        server=replace(report.server, transactions="", purged="", size_mb=0, stop_progress=0),
         record=DataRecord(report.record.generation),
         progress=(),
     )

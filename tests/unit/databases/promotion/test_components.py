@@ -95,6 +95,42 @@ def test_restore_forms_no_second_cluster_and_old_data_does_not_return():
     assert sum(map(simulate_restores, range(8)))
 
 
+class SlowShutdown(GaleraModel):
+    """A server leaves its group at once, and then takes three times RESTORE_TTL to shut down."""
+
+    def __init__(self, slow, advances):
+        super().__init__(0, restores=True)
+        self._slow, self._advances, self._began = slow, advances, None
+
+    def _is_stopping(self, node):
+        step, _ = self._steps.get(node, (None, 0))
+        return node == self._slow and step is not None and step.action is Action.STOP
+
+    def _step(self, node, faults):
+        if self._is_stopping(node) and self._began is None:
+            self._began, self.servers[node].group = self.now, 0
+            self._steps[node] = self._steps[node][0], self.now + 3 * membership.RESTORE_TTL
+        super()._step(node, faults)
+
+    def _observe(self, node):
+        if not self._is_stopping(node):
+            return super()._observe(node)
+        return BootstrapObservation(stop_progress=self.now // SECOND if self._advances else 1)
+
+
+@pytest.mark.parametrize("advances", [True, False])
+@pytest.mark.parametrize("slow", ["n1", "n3"], ids=["writer", "replica"])
+def test_restore_outlasts_a_shutdown_only_while_that_advances(slow, advances):
+    """If the request ends, the cluster returns with its former data."""
+    model = SlowShutdown(slow, advances)
+    model.run(40, faults=False)
+    assert model.members["n1"].restore_obstacle(model.now) is None
+    model.members["n1"].restore(model.now)
+    model.run(3 * membership.RESTORE_TTL // SECOND + 90, faults=False)
+    assert model.working() == list(NODES)
+    assert model.restores == advances
+
+
 def test_mutant_that_restores_without_being_the_founder_is_detected():
     def mutant(members, own, peers, choose=membership.choose):
         restoring = [each.node for each in (own, *peers.values()) if each.is_restoring]

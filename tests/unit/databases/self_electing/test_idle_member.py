@@ -85,6 +85,14 @@ def test_missing_report_ends_the_idle_state(idle):
     assert idle.polls() == 1
 
 
+def test_report_shows_the_progress_of_a_shutdown(idle):
+    """A restore waits only for a member whose report does (rule M27)."""
+    idle.server.configure_mock(stop_progress=7, pid=lambda: 1, outside_pid=lambda: 0)
+    idle.server.observe.side_effect = ServerError("shutdown in progress")
+    asyncio.run(idle.runtime._observe(idle.server))
+    assert idle.runtime._member.report.server.stop_progress == 7
+
+
 def test_timeout_of_the_cheap_test_counts_as_silence(idle):
     def hang():
         idle.clock.sleep(worker.QUERY_S)
