@@ -70,6 +70,7 @@ class DataDirectory:
         self._component = path / "hamgr-component"
         self._replaced = path / "hamgr-replaced"
         self._uncopied = path / "hamgr-uncopied"
+        self._cache = path / "galera.cache"
 
     def is_incomplete(self) -> bool:
         """Return whether the data is being created or replaced, or that was interrupted."""
@@ -219,8 +220,12 @@ class DataDirectory:
         for path in self._cache_files():
             path.unlink(missing_ok=True)
 
+    def cache_mb(self) -> int:
+        """Return the `gcache.size` with which the cache was created, or 0 if there is none."""
+        return self._cache.stat().st_size >> 20 if self._cache.exists() else 0
+
     def _cache_files(self) -> list[Path]:
-        return [self._path / "galera.cache", *self._path.glob("gcache.page.*")]
+        return [self._cache, *self._path.glob("gcache.page.*")]
 
     def incomplete_tables(self) -> set[str]:
         """Return the system tables that have a definition, but lack their rows or indexes.

@@ -75,6 +75,10 @@ MANAGED = frozenset(
 """The server options that `parameters` may not override."""
 PROVIDER_OPTIONS = ("gcache.size", "gcache.page_size", "gcache.keep_pages_size", "gcs.fc_limit")
 """The options of Galera that an operator may set. Galera checks them only when a member starts."""
+CACHE_MIN_MB = 128
+"""Galera's own default of `gcache.size`."""
+_CACHE_SIZES_MB = (256, 512, 1024, 2048)
+"""A larger cache would delay each start, because Galera reads it then."""
 READ_ONLY_DATA = "--transaction_read_only=ON"
 """The argument by which a server outside the cluster is recognized. It also applies to root. With
 `innodb_read_only`, version 10.11 crashes when it reads a recently changed row."""
@@ -141,14 +145,26 @@ def recovery(settings: MariadbSettings, config: Configure) -> list[str]:
     ]
 
 
+def default_cache_mb(data_mb: int, free_mb: int) -> int:
+    """Return the size of Galera's cache for a database. `free_mb` includes the present cache.
+
+    A member needs a full copy if it has missed more than the cache holds, so the cache grows with
+    the cost of that copy. It takes at most a tenth of the space that a second copy would leave.
+    Sizes double, so that they rarely change.
+    """
+    limit = min(data_mb // 16, (free_mb - data_mb) // 10)
+    return max((each for each in _CACHE_SIZES_MB if each <= limit), default=CACHE_MIN_MB)
+
+
 def member(
-    settings: MariadbSettings, config: Configure, ca: Path, pem: Path, *, votes: bool
+    settings: MariadbSettings, config: Configure, ca: Path, pem: Path, *, votes: bool, cache_mb: int
 ) -> list[str]:
     """Return a member's arguments, except the Galera library and the cluster's name and address."""
     node = config.node
     port = settings.group_port
     provider = communication(settings, config, ca, pem) | {
         "ist.recv_addr": config.endpoint(node, port + 1),
+        "gcache.size": f"{cache_mb}M",
         "gcs.fc_limit": 128,
         "pc.weight": int(votes),
         **settings.provider_options,

@@ -523,6 +523,7 @@ class MariadbServer(SelfElectingServer):
         if self._space_error and (self._needs_copy or not has_data):
             raise ServerError(self._space_error)
         await self.stop()
+        await run_blocking(self._discard_unfit_cache)
         await run_blocking(lambda: self._directory.begin_join(self.entries() if has_data else ()))
         self._is_joining = True
         try:
@@ -543,12 +544,30 @@ class MariadbServer(SelfElectingServer):
                 await run_blocking(self._roll_back)  # No start would follow on a full disk.
             raise
 
+    def _default_cache_mb(self) -> int:
+        """Return the size of a new cache. A member without peers has no use for a large one."""
+        if len(self.config.policy.members) == 1:
+            return options.CACHE_MIN_MB
+        data_mb = max(self._directory.usage().table_bytes >> 20, self._source_mb)
+        free_mb = (shutil.disk_usage(self.data).free >> 20) + self._directory.cache_mb()
+        return options.default_cache_mb(data_mb, free_mb)
+
+    def _discard_unfit_cache(self) -> None:
+        """Let a joiner begin a cache of the right size.
+
+        A founder keeps its cache, because the other members have no other one to catch up from.
+        """
+        is_default = "gcache.size" not in self.settings.provider_options
+        if is_default and self._directory.cache_mb() != self._default_cache_mb():
+            self._directory.discard_cache()
+
     def _lack_of_space(self) -> str:
         """Return why a full copy does not fit beside the present data, or ""."""
         needed = self._source_mb + _COPY_RESERVE_MB
         needed += sum(path.stat().st_size for path in self.data.glob("ib_logfile0")) >> 20
         if not (self.data / "galera.cache").exists():
-            size = str(self.settings.provider_options.get("gcache.size", "128M"))
+            default = f"{self._default_cache_mb()}M"
+            size = str(self.settings.provider_options.get("gcache.size", default))
             needed += int(size[:-1]) * (1024 if size.endswith("G") else 1)
         if (free := shutil.disk_usage(self.data).free >> 20) >= needed:
             return ""
@@ -566,11 +585,13 @@ class MariadbServer(SelfElectingServer):
         file = settings.run_directory / "member.cnf"
         write_file(file, options.option_file(settings, *files).encode(), durable=False)
         self._cache_marker.unlink(missing_ok=True)
+        cache_mb = await run_blocking(self._directory.cache_mb)
+        cache_mb = cache_mb or await run_blocking(self._default_cache_mb)
         await self.launch(
             [
                 f"--defaults-file={file}",
                 *await run_blocking(lambda: options.common_for_member(settings)),
-                *options.member(settings, self.config, *files, votes=votes),
+                *options.member(settings, self.config, *files, votes=votes, cache_mb=cache_mb),
                 f"--wsrep_cluster_name={cluster}",
                 f"--wsrep_cluster_address={options.cluster_address(settings, self.config)}",
                 f"--wsrep_start_position={position}",

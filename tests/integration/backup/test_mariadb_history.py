@@ -207,3 +207,8 @@ def test_long_backup_gives_way_to_each_migration(writer: Writer, monkeypatch) ->
         migrated.result()
     assert long_copies == ["cancelled", "cancelled"]
     assert writer.backups() == 1
+
+
+def test_size_of_galeras_cache_is_read_from_its_file(writer: Writer) -> None:
+    """With a wrong size, each start would resize or discard the cache."""
+    assert DataDirectory(writer.archive.data).cache_mb() == 4
