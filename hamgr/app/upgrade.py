@@ -120,7 +120,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         """Have one node after the other change its software and pass the health check."""
         state = self.state
         self.cluster.releases.roll_out(state.number, self.request.release, state.back.serving)
-        self.cluster.nodes.record_version()
+        self.cluster.nodes.begin_backup(allows_empty=False)
 
     def save_files_early(self) -> None:
         """Back up the files, so that the backup in the downtime needs only one scan."""
@@ -288,7 +288,7 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
         """
         self.cluster.releases.roll_back(self.request.number, self.state.serving[::-1])
         self.state.is_withdrawn = True
-        self.cluster.nodes.record_version()
+        self.cluster.nodes.begin_backup(allows_empty=False)
 
     def stop(self) -> None:
         """Stop the application, and fail if an unreachable node may still be running it."""
