@@ -141,7 +141,7 @@ test: $(TEST_VENV) ## run the unit tests and a simulator sample
 	@$(UNIT_TESTS) --place=quick
 	@$(SIMULATE) --seeds 10 --jobs $(JOBS)
 
-test-simulator: $(TEST_VENV) ## simulate replication, engine faults, incidents, quick mutants and 50 new seeds
+test-simulator: $(TEST_VENV) ## run the slower unit tests, the simulator's tests and 50 new seeds
 	@$(UNIT_TESTS) --place=ci
 	@$(SIMULATE) --fresh --seeds 50 --jobs $(JOBS)
 

@@ -43,6 +43,7 @@ def test_corpus_minimization_preserves_coverage() -> None:
     assert fewest(TARGETS["wire"], kept) == (kept, steps)
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(900)  # The time in which a child process waits for a CPU counts.
 def test_fuzzer_runs(tmp_path: Path) -> None:
     pytest.importorskip("atheris")

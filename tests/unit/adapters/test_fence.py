@@ -239,6 +239,7 @@ def test_action_fails_at_its_timeout_if_reading_a_secret_hangs() -> None:
 # Timeouts and delays
 
 
+@pytest.mark.ci
 def test_hung_command_is_killed_with_its_children(tmp_path: Path) -> None:
     device = scripted(f"trap '' TERM; sleep 1000 & echo $! > {tmp_path}/child; wait; wait")
 
@@ -251,6 +252,7 @@ def test_hung_command_is_killed_with_its_children(tmp_path: Path) -> None:
     run_scenario(then, device)
 
 
+@pytest.mark.ci
 def test_success_after_the_timeout_is_a_failure() -> None:
     """The command exits with 0 after it has been signalled, so its result is unreliable."""
     for action in ("off", "status"):

@@ -111,6 +111,7 @@ def test_full_disk_is_reported_and_keeps_the_old_state(tmp_path):
     assert DirectoryStore(tmp_path).revision() == ("c0ffee", 17)
 
 
+@pytest.mark.ci
 def test_killed_writer_leaves_a_complete_old_or_new_file(tmp_path):
     program = (
         "import sys; from pathlib import Path\n"

@@ -63,6 +63,7 @@ def test_stuck_and_failing_requests_do_not_affect_others(caplog):
     asyncio.run(main())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", ["exit", "block loop"])
 def test_a_dead_or_hung_worker_fails_its_calls_and_is_replaced(fault):
     async def main():
@@ -77,6 +78,7 @@ def test_a_dead_or_hung_worker_fails_its_calls_and_is_replaced(fault):
     asyncio.run(main())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_frozen_worker_of_a_lost_runner_is_replaced_and_gets_the_request(number, monkeypatch):
     monkeypatch.setattr("hamgr.adapters.process.client.REPLY_TIMEOUT_S", 1)
@@ -92,6 +94,7 @@ def test_frozen_worker_of_a_lost_runner_is_replaced_and_gets_the_request(number,
     asyncio.run(main())
 
 
+@pytest.mark.ci
 def test_request_is_repeated_once_and_repeated_crashes_are_reported():
     async def main():
         async with running() as (worker, _):
@@ -164,6 +167,7 @@ def test_replaced_worker_gets_no_further_request():
     asyncio.run(main())
 
 
+@pytest.mark.ci
 def test_a_slow_import_is_not_a_hang_and_a_missing_one_is_not_fatal(tmp_path, monkeypatch):
     (tmp_path / "slow_library.py").write_text("import time\ntime.sleep(5)\n")
     monkeypatch.syspath_prepend(tmp_path)

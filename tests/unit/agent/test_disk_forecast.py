@@ -31,6 +31,7 @@ def test_only_lasting_growth_is_reported_despite_reboots(tmp_path, free, is_fill
     assert ("/" in filling_disks(run_dir)) == is_filling
 
 
+@pytest.mark.ci
 def test_a_hung_mount_hides_no_other_network_storage(monkeypatch):
     usage = os.statvfs("/")
     released = threading.Event()

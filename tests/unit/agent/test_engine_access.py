@@ -16,6 +16,7 @@ pytestmark = pytest.mark.quick
 PUBLIC_METHODS = {"handle", "deadline"}
 
 
+@pytest.mark.ci
 def test_agent_and_daemon_access_no_engine_attributes() -> None:
     root = Path(hamgr.__file__).parent
     accesses = [

@@ -80,6 +80,7 @@ class Catalogs:
         return found
 
 
+@pytest.mark.ci
 def test_promised_points_exist_throughout_a_year(tmp_path: Path) -> None:
     catalogs = Catalogs(tmp_path)
     for day in range(366):

@@ -94,6 +94,7 @@ def test_exit_status_and_json(
     assert {*doctor.EXIT} == {*FindingSeverity}
 
 
+@pytest.mark.ci
 def test_agents_configuration_file_overrides_the_option(
     tmp_path: Path, agent: Callable[[bytes], Path]
 ) -> None:

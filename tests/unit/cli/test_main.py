@@ -50,6 +50,7 @@ def test_help_imports_no_command() -> None:
     assert {name for name in loaded if name.startswith("hamgr.")} == {"hamgr.cli", "hamgr.cli.main"}
 
 
+@pytest.mark.ci
 def test_config_check_imports_only_what_it_needs() -> None:
     loaded = modules_after("config", "check", str(SAMPLE))
     # Validation loads the service drivers, which use asyncio.

@@ -153,6 +153,7 @@ def serve(listener: socket.socket) -> None:
                 connection.sendall(encode(status))
 
 
+@pytest.mark.ci
 def test_watch_continues_across_agent_restarts_until_interrupted(
     tmp_path: Path,
 ) -> None:

@@ -98,6 +98,7 @@ def start(agent: Agent) -> Iterator[Start]:
         terminal.close()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("environment", "coloured"), [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)]
 )
@@ -122,6 +123,7 @@ def test_terminal_is_restored_and_shows_the_last_status(
     assert "cluster crm" in after and "degraded:" in after
 
 
+@pytest.mark.ci
 def test_background_job_ignores_sigint_and_stops_on_sigterm(agent: Agent) -> None:
     """A shell script starts its background jobs with SIGINT ignored."""
     with interrupts(signal.SIG_IGN):
@@ -147,6 +149,7 @@ def test_display_follows_the_window_size(start: Start) -> None:
     assert any(line.startswith("degraded:") for line in lines)
 
 
+@pytest.mark.ci
 def test_display_is_marked_stale_when_the_agent_disappears(start: Start, tmp_path: Path) -> None:
     terminal = start("--watch")
     terminal.wait_for("degraded:")

@@ -248,6 +248,7 @@ def only(reading: ParseResult) -> tuple[int | None, str]:
     return error.line, error.text
 
 
+@pytest.mark.ci
 @given(
     st.recursive(
         st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.floats() | st.dates() | st.text(),

@@ -19,10 +19,12 @@ def groups(count: int) -> str:
     )
 
 
+@pytest.mark.ci
 def test_a_thousand_groups_fit_into_one_plan() -> None:
     assert parse(changed() + groups(999)).errors == ()
 
 
+@pytest.mark.ci
 def test_oversized_plan_is_refused_with_a_group_count_that_fits() -> None:
     found = parse(changed() + groups(1999)).errors
     assert [error.key for error in found] == ["group"]
@@ -32,6 +34,7 @@ def test_oversized_plan_is_refused_with_a_group_count_that_fits() -> None:
     assert parse(changed() + groups(fit - 1)).errors == ()
 
 
+@pytest.mark.ci
 def test_many_groups_get_a_warning_with_an_interval_that_suffices() -> None:
     def warnings(text: str) -> list[str]:
         return [each.text for each in parse(text).warnings if each.key == "heartbeat.interval"]

@@ -137,6 +137,7 @@ def test_repetition_changes_the_size_only_for_other_machines():
     assert installed(text, machine(2, 4)) == installed(shipped("wordpress"), machine(2, 4)) != text
 
 
+@pytest.mark.ci
 def test_second_application_gets_what_the_first_leaves():
     shop = TABLE.replace("crm", "shop").replace(".100", ".101").replace(PATH, "odoo")
     text = with_state(shipped("wordpress", f"{shop}first_port = 7520"), "shop", stage=REMOVED)

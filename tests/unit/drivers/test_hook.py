@@ -74,6 +74,7 @@ def test_invalid_executable_is_reported(tmp_path: Path) -> None:
     assert once((str(script),)).reason == f"cannot run {script}: Exec format error"
 
 
+@pytest.mark.ci
 def test_node_is_ineligible_until_the_command_is_installed(tmp_path: Path) -> None:
     async def scenario(harness: Driver) -> None:
         async def score() -> int:
@@ -182,6 +183,7 @@ def test_hook_runs_in_its_own_session() -> None:
 # ---- Termination
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("by", ["timeout", "cancel"])
 def test_hook_that_ignores_sigterm_is_killed_with_its_children(tmp_path: Path, by: str) -> None:
     async def scenario(driver: Driver) -> None:
@@ -315,6 +317,7 @@ def test_killed_runner_or_command_does_not_fail_a_monitor(tmp_path: Path, victim
     hooked(f"mkdir {tmp_path}/once || exit 0; sleep 0.2; kill -KILL {victim}; sleep 5", scenario)
 
 
+@pytest.mark.ci
 def test_stalled_agent_does_not_declare_the_runner_hung(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

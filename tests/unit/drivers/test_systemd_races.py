@@ -68,6 +68,7 @@ def test_failure_during_the_status_query_after_a_start_is_detected(tmp_path: Pat
     assert (answered.ok, answered.found) == (False, ObservedState.FAILED)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("load", ["not-found", "masked"])
 def test_node_is_ineligible_until_the_unit_is_loaded(tmp_path: Path, load: str) -> None:
     class Installing(Slow):

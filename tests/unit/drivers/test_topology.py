@@ -26,6 +26,7 @@ def play(*commands: str) -> ScriptRunner:
     return script
 
 
+@pytest.mark.ci
 def test_broken_link_hides_neither_the_primary_nor_a_replica() -> None:
     """Regression: a replica that lagged by a minute was promoted.
 
@@ -54,6 +55,7 @@ def test_clone_is_not_up_while_it_stops_and_unknown_until_its_agent_has_joined()
     assert instances_from(script, "n1") == {"n1": True, "n3": False}
 
 
+@pytest.mark.ci
 def test_isolated_node_still_sees_the_primary() -> None:
     script = play("cluster services=pg:replica", "advance 5s", "isolate n2", "advance 60s")
     assert view_from(script, "n2")[1] == "n1 / n2 n3"

@@ -129,6 +129,7 @@ phases = st.lists(
 )
 
 
+@pytest.mark.ci
 @settings(max_examples=60)
 @given(
     st.lists(st.sampled_from(RATES), min_size=2, max_size=5),
@@ -161,6 +162,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.ci
 @settings(max_examples=500)
 @given(steps, st.lists(st.integers(0, 12), min_size=31, max_size=31))
 def test_rule_8_suspicion_is_never_early_and_never_withdrawn(

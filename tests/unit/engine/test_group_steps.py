@@ -164,6 +164,7 @@ def make_harness(services: tuple[str, ...], addresses: bool) -> Harness:
     return Harness(LocalGroup(spec, lambda: next(numbers)))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("services", "addresses"),
     [((), True), (("db",), False), (("db",), True), (SERVICES, True)],

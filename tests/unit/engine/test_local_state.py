@@ -40,6 +40,7 @@ from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 pytestmark = pytest.mark.quick
 
 
+@pytest.mark.ci
 def test_node_with_empty_disk_does_not_create_second_cluster() -> None:
     """ZooKeeper's data is lost, and a node restarts without saved state (rule 25)."""
     cluster = settled(Cluster(SPEC))
@@ -72,6 +73,7 @@ class SlowDisk(Cluster):
         self.after(self.disk_latency, lambda: self._deliver_to(engine, node, saved))
 
 
+@pytest.mark.ci
 def test_maintenance_record_is_erased_if_lease_expires_while_saving() -> None:
     """The group has stopped in the meantime, so a later agent must not adopt it (rule 22)."""
     cluster = settled(SlowDisk(SPEC))
@@ -106,6 +108,7 @@ def test_agent_may_stop_as_soon_as_maintenance_is_confirmed(earlier: tuple[str, 
     assert cluster.saved_maintenance["n1"] == {"crm": 1}
 
 
+@pytest.mark.ci
 def test_maintenance_is_refused_and_gets_no_successor_while_the_disk_hangs() -> None:
     """The holder disarms its deadman when the write ends, however late that is."""
     cluster = SlowDisk(SPEC)

@@ -86,6 +86,7 @@ def _active_on(cluster: Cluster, node: str) -> set[str]:
     }
 
 
+@pytest.mark.ci
 def test_many_groups_move_at_once() -> None:
     cluster = _cluster(5, 24)
     groups = set(GROUPS[:24])
@@ -99,6 +100,7 @@ def test_many_groups_move_at_once() -> None:
     assert sum(len(item) for item in moved) == len(groups)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("nodes", "groups", "holders", "voters"),
     [(3, 16, 1, 3), (3, 24, 2, 3), (5, 24, 2, 5), (4, 24, 2, 3)],
@@ -133,6 +135,7 @@ def test_non_voter_neither_sends_nor_receives_epochs() -> None:
     assert not any(heartbeat.epochs for heartbeat in (*to_non_voter, *from_non_voter))
 
 
+@pytest.mark.ci
 def test_voter_does_not_ack_while_a_fragment_is_missing() -> None:
     """The missing fragment may report an outdated epoch (rules 2.4, 2.5)."""
     cluster = _cluster(3, 40)
@@ -210,6 +213,7 @@ def test_rule_27_removed_groups_are_released_together() -> None:
     assert len(payloads) < len(GROUPS) / 2
 
 
+@pytest.mark.ci
 def test_rule_27_a_single_switchover_is_not_delayed() -> None:
     def duration_ms(groups: int) -> int:
         cluster = _cluster(3, groups)
@@ -268,6 +272,7 @@ def test_rule_2_payloads_for_voters_and_non_voters_have_different_ids() -> None:
         assert not reassembler.is_complete
 
 
+@pytest.mark.ci
 def test_fixed_fields_never_exceed_the_computed_worst_case() -> None:
     """Configuration validation relies on `fixed_bytes`."""
     cluster = _cluster(7, 2)

@@ -65,6 +65,7 @@ def test_one_minute_of_20_percent_loss_moves_no_group(seed: int) -> None:
     assert group.is_active and group.epoch == epoch
 
 
+@pytest.mark.ci
 @known_limitation("L34")
 def test_sudden_20_percent_loss_ends_no_lease() -> None:
     for seed in range(40):  # About one seed in seven fails.

@@ -84,6 +84,7 @@ def active(cluster: Cluster) -> dict[str, list[str]]:
     return nodes_by_group
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(10))
 def test_any_configuration_may_follow_any_other(seed: int) -> None:
     rng = random.Random(seed)

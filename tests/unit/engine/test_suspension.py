@@ -44,6 +44,7 @@ def test_only_a_lost_lease_suspends_and_other_services_stop(
     assert DisarmDeadman(group="g") in effects
 
 
+@pytest.mark.ci
 def test_primary_resumes_whichever_node_is_heard_first_after_an_interruption() -> None:
     group = GroupSpec(name="g", nodes=NODES, services=(ServiceSpec(name="db", promotable=True),))
     interrupted = Cluster(replace(SPEC, groups=(group,)))

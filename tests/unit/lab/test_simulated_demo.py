@@ -20,6 +20,7 @@ lab()
 """
 
 
+@pytest.mark.ci
 def test_simulated_demo_is_labelled_and_needs_no_system_libraries(tmp_path: Path) -> None:
     file = tmp_path / "demo.json"
     arguments = ["demo", "--simulated", "--json", str(file)]

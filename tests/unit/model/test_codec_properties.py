@@ -280,6 +280,7 @@ records = st.one_of(
 )
 
 
+@pytest.mark.ci
 @given(records)
 def test_record_round_trip(written: tuple[str, Record]) -> None:
     """Unknown fields survive, also inside the plan's groups, as rolling upgrades require."""

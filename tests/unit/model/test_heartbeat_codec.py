@@ -81,6 +81,7 @@ def test_heartbeat_round_trip(sent: Heartbeat) -> None:
     assert CODEC.decode(CODEC.encode(sent, "n2"), "n2") == sent
 
 
+@pytest.mark.ci
 @given(heartbeats, st.data())
 def test_datagram_with_any_byte_changed_is_dropped(sent: Heartbeat, data: st.DataObject) -> None:
     datagram = bytearray(CODEC.encode(sent, "n2"))
@@ -89,6 +90,7 @@ def test_datagram_with_any_byte_changed_is_dropped(sent: Heartbeat, data: st.Dat
     assert isinstance(CODEC.decode(bytes(datagram), "n2"), DropReason)
 
 
+@pytest.mark.ci
 @given(heartbeats, st.integers(0, DATAGRAM_MAX), st.binary(max_size=40))
 def test_truncated_or_extended_datagram_is_dropped(sent: Heartbeat, kept: int, tail: bytes) -> None:
     datagram = CODEC.encode(sent, "n2")

@@ -86,6 +86,7 @@ def test_bans_and_mandatory_constraints_are_respected(inputs: PlacementInput) ->
             )
 
 
+@pytest.mark.ci
 @EXAMPLES
 @given(INPUTS)
 def test_unplaced_group_is_banned_from_every_node(inputs: PlacementInput) -> None:
@@ -129,6 +130,7 @@ def test_mutually_anti_colocated_groups_use_every_node_that_they_can() -> None:
         assert nodes_of(place(after_starting(inputs, placement))) == nodes_of(placement), seed
 
 
+@pytest.mark.ci
 @EXAMPLES
 @given(INPUTS)
 def test_last_resort_is_used_only_if_no_node_is_eligible(inputs: PlacementInput) -> None:
@@ -143,6 +145,7 @@ def test_last_resort_is_used_only_if_no_node_is_eligible(inputs: PlacementInput)
             assert all(candidate.ban is not None for candidate in decision.candidates)
 
 
+@pytest.mark.ci
 @EXAMPLES
 @given(INPUTS)
 def test_settled_placement_is_stable(inputs: PlacementInput) -> None:
@@ -210,6 +213,7 @@ def test_new_node_moves_no_group_that_keeps_a_clone_from_its_node() -> None:
     expect(not new_node_moves_a_group(random_input(Random(1345446)), 0), "no group moves")
 
 
+@pytest.mark.ci
 @EXAMPLES
 @given(INPUTS, st.integers(0, 4))
 def test_node_failure_moves_only_affected_groups(inputs: PlacementInput, number: int) -> None:
@@ -233,6 +237,7 @@ def test_node_failure_moves_only_affected_groups(inputs: PlacementInput, number:
     assert moved <= affected
 
 
+@pytest.mark.ci
 @EXAMPLES
 @given(INPUTS)
 def test_successors_satisfy_bans_and_constraints(inputs: PlacementInput) -> None:
@@ -254,6 +259,7 @@ def test_successors_satisfy_bans_and_constraints(inputs: PlacementInput) -> None
                     )
 
 
+@pytest.mark.ci
 @EXAMPLES
 @given(INPUTS)
 def test_groups_in_maintenance_never_move(inputs: PlacementInput) -> None:
@@ -266,6 +272,7 @@ def test_groups_in_maintenance_never_move(inputs: PlacementInput) -> None:
         assert assignment.nodes == ((state.holder,) if state.holder else state.up)
 
 
+@pytest.mark.ci
 @EXAMPLES
 @given(INPUTS)
 def test_explanations_render_and_do_not_change_result(inputs: PlacementInput) -> None:

@@ -36,6 +36,7 @@ def test_every_rule_is_cited_by_a_function() -> None:
     assert list(rule_functions()) == list(RULES)
 
 
+@pytest.mark.ci
 def test_calls_are_counted_and_the_patches_are_removed() -> None:
     before = view.ClusterView.evicted_by, planner.plan_group
     counts: Counter[str] = Counter()
@@ -49,6 +50,7 @@ def test_calls_are_counted_and_the_patches_are_removed() -> None:
     assert result.counts["reason SUSPECTED"] == 2
 
 
+@pytest.mark.ci
 def test_calls_through_a_dispatch_table_are_counted() -> None:
     counts: Counter[str] = Counter()
     scenario = Scenario(
@@ -60,6 +62,7 @@ def test_calls_through_a_dispatch_table_are_counted() -> None:
     assert counts["rule requests.maintenance_on"] > 0
 
 
+@pytest.mark.ci
 def test_report_lists_faults_that_never_occurred() -> None:
     lines = table(Counter(World(CRASH).run().counts), 1)
     kinds = next(line for line in lines if line.startswith("fault kinds: 1 of "))
@@ -89,6 +92,7 @@ def test_modules_to_compile_exist() -> None:
     assert listed <= set(source_files(*PACKAGES.values()))
 
 
+@pytest.mark.ci
 def test_growth_check_reaches_nested_engine_state() -> None:
     world = World(CRASH)
     world.run()

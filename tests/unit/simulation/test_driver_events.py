@@ -20,6 +20,7 @@ def run(*faults: Fault) -> tuple[World, str]:
 CRASH = Fault(at=14 * SECOND, kind="crash", target="n1")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["replica_lags", "unhealthy"])
 @pytest.mark.parametrize(("ineligible", "other"), [("n2", "n3"), ("n3", "n2")])
 def test_ineligible_node_is_not_promoted_even_after_its_agent_restarts(
@@ -30,6 +31,7 @@ def test_ineligible_node_is_not_promoted_even_after_its_agent_restarts(
     assert holder == other
 
 
+@pytest.mark.ci
 def test_replicas_are_notified_of_the_new_primary() -> None:
     world, holder = run(CRASH)
     replicas = [host for host in world.hosts.values() if host.name != holder]

@@ -43,6 +43,7 @@ def run(world: FollowingWorld) -> list[tuple[int, str]]:
     return [(at, node) for at, node in world.vip_additions if at > 6 * SECOND]
 
 
+@pytest.mark.ci
 def test_vip_follows_the_later_of_two_primaries_to_a_node_that_is_not_the_successor():
     world = quiet_world(nodes=4)
 
@@ -65,6 +66,7 @@ def test_former_primary_loses_the_vip_at_once():
     assert holders == []
 
 
+@pytest.mark.ci
 def test_short_loss_of_the_lease_leaves_the_primary_where_it_is():
     # An election in a co-located ensemble can keep the node from rejoining for several seconds.
     world = quiet_world(fault("isolate", "n1", 1), ensemble_inside=False)
@@ -72,6 +74,7 @@ def test_short_loss_of_the_lease_leaves_the_primary_where_it_is():
     assert world.database.switchovers == []
 
 
+@pytest.mark.ci
 def test_lasting_loss_of_the_lease_moves_the_primary():
     world = quiet_world(fault("stall_agent", "n1"), seconds=8)
     [(at, node)] = run(world)
@@ -88,6 +91,7 @@ class RequestedWorld(FollowingWorld):
         return replace(spec, groups=(replace(spec.groups[0], services=services),))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("kind", "is_quick"), [(RequestedWorld, True), (FollowingWorld, False)])
 def test_holder_waits_for_no_election_that_the_database_does_not_hold(kind, is_quick):
     world = kind(replace(scripted(1, fault("crash", "holder")), fault_period=6 * SECOND))

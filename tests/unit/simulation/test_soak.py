@@ -25,6 +25,7 @@ def soak(file: Path, seeds: int) -> int:
     return main(["soak", "--state", str(file), "--seeds", str(seeds), *QUICK])
 
 
+@pytest.mark.ci
 def test_soak_resumes_at_the_next_seed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "build" / "soak.json"
     assert soak(file, 2) == 0

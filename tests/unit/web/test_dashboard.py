@@ -158,6 +158,7 @@ def test_preview_refuses_a_standby_while_a_copy_of_the_files_is_missing():
     assert previews.preview(view, "standby", "n3").refusal
 
 
+@pytest.mark.ci
 def test_every_link_and_button_works_and_no_page_passes_markup(http, tmp_path):
     scene = Scene(down=("n1",), backup_error=HOSTILE, probe_errors={"check users": HOSTILE})
     with serve(scene, tmp_path) as site:

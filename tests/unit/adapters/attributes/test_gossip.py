@@ -133,6 +133,7 @@ def test_deleted_attribute_does_not_reappear(by: str, meanwhile: str) -> None:
     assert {cluster[name].get("n2", "#health-disk", FOREVER) for name in cluster.members} == {None}
 
 
+@pytest.mark.ci
 def test_update_after_a_restart_wins_over_a_repeated_older_update() -> None:
     for beats in range(5):
         cluster = Cluster("n1")

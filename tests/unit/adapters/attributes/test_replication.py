@@ -241,6 +241,7 @@ def test_out_of_range_timestamp_is_ignored(number: int) -> None:
     assert [entry.stamp.time < TIME_MAX for entry in n1.unwritten().values()] == [True]
 
 
+@pytest.mark.ci
 def test_deleted_attributes_use_bounded_space() -> None:
     zookeeper, n1, n2 = Records(), Node("n1"), Node("n2")
     for number in range(3 * DELETED_MAX):

@@ -63,6 +63,7 @@ def query(
     return server
 
 
+@pytest.mark.ci
 def test_server_with_matching_certificates_answers(folder: Path) -> None:
     server = query(folder)
     assert (server.fault, server.refusal, server.value("srvr", "Mode")) == ("", "", "follower")

@@ -184,6 +184,7 @@ BLOCKS = st.recursive(
 )
 
 
+@pytest.mark.ci
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(st.lists(BLOCKS, max_size=3))
 def test_arbitrary_input_causes_no_other_exception(tmp_path_factory, blocks):

@@ -219,6 +219,7 @@ def test_rolling_restart_explains_the_problems_of_one_node_at_a_time(hosts, proc
     assert seen == {(), *((f"{procedure.group}/{node}",) for node in NODES)}
 
 
+@pytest.mark.ci
 def test_first_failure_is_reported_and_only_an_operator_continues(hosts):
     hosts.replace("db/sql")
     hosts.waiting, hosts.is_cure = {"n3"}, False

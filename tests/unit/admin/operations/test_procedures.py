@@ -161,6 +161,7 @@ def test_cluster_start_needs_force_for_a_missing_node_and_keeps_earlier_stops(st
     assert {group for _, group, _ in cluster.running()} == {"db", "lb"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("group", ["app", "lb"])
 def test_failed_stop_is_not_reported_as_done(start, group):
     cluster = start(**CRM)
@@ -232,6 +233,7 @@ def test_refused_restart_stops_nothing(start, obstacle):
     assert not cluster.nodes_logging("VIP remove")
 
 
+@pytest.mark.ci
 def test_result_outlasts_later_requests(start):
     cluster = start(**CRM)
     name = cluster.operate(StopGroup("lb")).id

@@ -476,6 +476,7 @@ def change_keys(name: str, *keys: bytes) -> None:
     list(node.write())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("steps", ["oa ao a", "oa ao a ab ba b", "oa o ob bo ob bo b"])
 def test_rotation_locks_out_a_node_until_it_joins_again(steps: str) -> None:
     three_nodes()

@@ -41,6 +41,7 @@ def test_the_report_has_the_status_and_the_output_without_secrets(tmp_path):
     assert b"hun" not in output and not (tmp_path / SPEC).exists()
 
 
+@pytest.mark.ci
 def test_an_expired_permit_kills_a_daemon_while_the_output_is_blocked(tmp_path):
     script = "trap '' TERM; (setsid sleep 100 & echo $!); exec head -c 999999 /dev/urandom"
     with start(tmp_path, script) as process:

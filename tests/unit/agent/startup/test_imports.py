@@ -41,6 +41,7 @@ def test_encoding_a_netlink_request_imports_nothing():
     assert not output_after_start(ENCODE)
 
 
+@pytest.mark.ci
 def test_third_party_driver_can_use_all_of_pyroute2():
     program = "from pyroute2 import IPRoute, netns; print(IPRoute.__name__, netns.__name__)"
     assert output_after_start(program) == ["IPRoute", "pyroute2.netns"]

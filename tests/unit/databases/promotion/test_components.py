@@ -71,6 +71,7 @@ def simulate(seed):
     return model.partial_bootstraps
 
 
+@pytest.mark.ci
 def test_no_second_cluster_is_formed_and_no_commit_is_lost():
     assert sum(map(simulate, range(10)))
 
@@ -91,6 +92,7 @@ def simulate_restores(seed):
     return model.restores
 
 
+@pytest.mark.ci
 def test_restore_forms_no_second_cluster_and_old_data_does_not_return():
     assert sum(map(simulate_restores, range(8)))
 
@@ -118,6 +120,7 @@ class SlowShutdown(GaleraModel):
         return BootstrapObservation(stop_progress=self.now // SECOND if self._advances else 1)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("advances", [True, False])
 @pytest.mark.parametrize("slow", ["n1", "n3"], ids=["writer", "replica"])
 def test_restore_outlasts_a_shutdown_only_while_that_advances(slow, advances):
@@ -131,6 +134,7 @@ def test_restore_outlasts_a_shutdown_only_while_that_advances(slow, advances):
     assert model.restores == advances
 
 
+@pytest.mark.ci
 def test_mutant_that_restores_without_being_the_founder_is_detected():
     def mutant(members, own, peers, choose=membership.choose):
         restoring = [each.node for each in (own, *peers.values()) if each.is_restoring]

@@ -123,6 +123,7 @@ def test_pause_of_the_machine_is_no_disk_fault() -> None:
     assert not monitor.problem
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", [CommitMode.SYNCHRONOUS, CommitMode.ASYNCHRONOUS])
 def test_engine_replaces_a_primary_with_a_hung_disk_within_15_seconds(mode: CommitMode) -> None:
     later = Fault(at=32 * SECOND, kind="power_off", target="n3", duration=SECOND)

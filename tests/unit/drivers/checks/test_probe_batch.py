@@ -29,6 +29,7 @@ def test_port_must_listen():
         assert not fails(server)
 
 
+@pytest.mark.ci
 def test_proxy_must_react_to_the_connection():
     with socket.create_server(("127.0.0.1", 0)) as server:
 

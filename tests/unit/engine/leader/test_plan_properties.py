@@ -445,6 +445,7 @@ def check_plan(planning: Planning, old: Plan, new: Plan, ops: tuple[Op, ...]) ->
     check_voters_and_timing(old, new)
 
 
+@pytest.mark.ci
 @settings(max_examples=1500)
 @given(st.integers(0, 2**32))
 def test_every_plan_change_is_safe(seed: int) -> None:

@@ -53,6 +53,7 @@ def warnings(signal: Signal, values: Iterator[float]) -> Iterator[tuple[int, boo
             yield second, is_warning
 
 
+@pytest.mark.ci
 def test_day_of_ordinary_noise_raises_at_most_one_warning() -> None:
     changes = [each for s in SIGNALS for each in warnings(s, noise(s, 1, lambda _: 0))]
     assert sum(is_start for _, is_start in changes) <= 1

@@ -48,6 +48,7 @@ async def deliver(settings: AlertSettings, count: int) -> None:
     await asyncio.wait(tasks)
 
 
+@pytest.mark.ci
 def test_receivers_are_retried_and_a_hanging_one_delays_no_other(tmp_path: Path) -> None:
     async def run(hook_port: int, hanging_port: int) -> None:
         handler, loop = Mailbox(tmp_path / "mail"), asyncio.get_running_loop()
