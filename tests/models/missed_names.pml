@@ -1,5 +1,5 @@
 /* The names of one directory on a returning copy: `missed_names`, `missed_links` and
-   `reserved_names` in hamgr/drivers/replicated_directory.
+   `unhealed_names` in hamgr/drivers/replicated_directory.
 
    The two other copies are one here, and keep running (assumption S15). The returning copy begins
    with any files under two names, as after a snapshot, and nothing has recorded the difference.

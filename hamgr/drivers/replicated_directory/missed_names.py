@@ -24,7 +24,7 @@ from hamgr import files
 from hamgr.drivers.replicated_directory import marking
 from hamgr.drivers.replicated_directory.brick_client import DELETED, BrickClient
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE, ROOT_ID, handle_name
-from hamgr.drivers.replicated_directory.reserved_names import RESERVED_PREFIXES
+from hamgr.drivers.replicated_directory.unhealed_names import RESERVED_PREFIXES
 from hamgr.drivers.replicated_directory.volume import Volume, client_name, client_volfile
 from hamgr.model.types import NodeName
 

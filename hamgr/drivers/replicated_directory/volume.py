@@ -128,7 +128,7 @@ StartLimitIntervalSec=0
 
 [Service]
 Type=simple
-ExecStart={python} -I -m hamgr.drivers.replicated_directory.reserved_names {description}
+ExecStart={python} -I -m hamgr.drivers.replicated_directory.unhealed_names {description}
 PrivateMounts=yes
 TimeoutStopSec=2
 Restart=always

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from hamgr.drivers.replicated_directory import handles, marking, missed_names
+from hamgr.drivers.replicated_directory.brick_client import Mark
 from tests.integration.files.loopback import LoopbackNode, running_volume, shell
 from tests.integration.install.nodes import wait_for
 from tests.support.limitations import expect, known_limitation
@@ -175,3 +176,32 @@ def test_files_of_a_restore_get_their_missing_handles() -> None:
         assert (n1.brick / name).stat().st_nlink == 1
         handles.restore_handles(n1.brick)
         assert (n1.brick / name).stat().st_nlink == 2
+
+
+def test_empty_copy_is_filled_although_one_source_has_missed_its_new_directory() -> None:
+    with running_volume() as (n1, n2, n3):
+        shell(f"cd {n2.mount}; mkdir -p uploads/old; echo old | tee uploads/a uploads/old/b")
+        n3.kill()
+        shell(f"cd {n3.directory}; rm -r brick indices; mkdir -p indices brick/.glusterfs")
+        for node in (n1, n2):
+            with node.entered() as volume:
+                marking.mark_empty(volume, n3.name)
+        shell(f"echo new >{n2.mount}/uploads/new")
+        n1.kill()
+        n3.start("brick")
+        wait_for(lambda: n2.reached() == {n2.name, n3.name}, "the quorum")
+        # n1 misses a change of the parent, so only n2 marks the directory that it creates on n3.
+        shell(f"touch {n2.mount}/top")
+        expected = listing(n2)
+        n1.start("brick", "mount")
+        n1.wait_connected()
+        n2.start("heal")
+        wait_for(
+            lambda: marking.read_mark(n2.brick / "uploads", n3.name) == Mark(data=1),
+            "the incomplete healing",
+            30,
+        )
+        assert listing(n3) != expected
+        n2.start("names")
+        wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
+        assert listing(n3) == expected

@@ -19,7 +19,7 @@ from hamgr.drivers.replicated_directory import (
     handles,
     missed_links,
     missed_names,
-    reserved_names,
+    unhealed_names,
 )
 from hamgr.drivers.replicated_directory.brick_client import BacklogEntry, Mark
 from hamgr.drivers.replicated_directory.brick_format import handle_name
@@ -177,14 +177,21 @@ def test_returning_copy_marks_the_names_that_differ(old, new, violations, tmp_pa
 
 
 def search_violations(module, top):
-    """The index has one name, n2 has any mark, and n3 is current."""
+    """The index has one name, n2 has any mark, and n3 has at most missed a change of metadata."""
     identity = uuid.uuid4()
     volume = SimpleNamespace(node="n1", hosts=HOSTS, directory=top)
     marks = {}
     module.marking = SimpleNamespace(read_mark=lambda handle, node: marks.get(node, Mark()))
     found = set()
-    for name, entries, data in product(("a", "dirty-a", "xattrop-a"), range(2), range(2)):
+    handle = top / "brick/.glusterfs" / handle_name(identity)
+    names = ("a", "dirty-a", "xattrop-a")
+    for name, entries, data, third, is_directory in product(names, *[range(2)] * 4):
         shutil.rmtree(top)
+        handle.parent.mkdir(parents=True)
+        if is_directory:
+            handle.symlink_to(top)
+        else:
+            handle.touch()
         for path in (
             f"xattrop/{identity}",
             "xattrop/xattrop-1",
@@ -192,11 +199,13 @@ def search_violations(module, top):
         ):
             (top / "indices" / path).mkdir(parents=True)
         marks["n2"] = Mark(data=data, entries=entries)
+        marks["n3"] = Mark(metadata=third)
         affected = module.affected_directories(volume)
-        is_skipped = name != "a" and entries and not data
+        is_abandoned = data and not entries and not third
+        is_skipped = is_directory and (is_abandoned or (name != "a" and entries and not data))
         if is_skipped and affected.get("n2") != [identity]:
             found.add("misses a name")
-        if "n3" in affected or (affected and not entries):
+        if "n3" in affected or (affected and not entries and not data):
             found.add("marks a current copy")
         elif affected and not is_skipped:
             found.add("marks all names")
@@ -209,13 +218,17 @@ def search_violations(module, top):
         ("", "", set()),
         ('"xattrop-", ', "", {"misses a name"}),
         (', "dirty-"', "", {"misses a name"}),
-        ("mark.entries and ", "", {"marks a current copy"}),
+        ("if mark.entries and ", "if ", {"marks a current copy"}),
         (" and not mark.data", "", {"marks all names"}),
+        ("elif mark.data and not mark.entries", "elif False", {"misses a name"}),
+        ("elif mark.data and ", "elif ", {"marks a current copy"}),
+        ("marks[each].metadata", "False", {"marks all names"}),
+        ("stat.S_ISLNK(status.st_mode) and ", "", {"marks all names"}),
         ("each.name.startswith(RESERVED_PREFIXES)", "True", {"marks all names"}),
     ],
 )
 def test_search_extends_only_the_marks_that_hide_a_name(old, new, violations, tmp_path):
-    assert search_violations(mutated(reserved_names, old, new), tmp_path) == violations
+    assert search_violations(mutated(unhealed_names, old, new), tmp_path) == violations
 
 
 def unmarked(module, top, marked, error, is_mounted):

@@ -1,17 +1,24 @@
-"""The program that lets GlusterFS heal the names that it reserves for its own index files.
+"""The program that finds directories with names that GlusterFS would not heal.
+
+It makes GlusterFS compare all names in them. Doing that for every directory would cost several
+round trips for each name after any interruption. There are two cases.
 
 A brick records each name that another copy has missed in an index. When GlusterFS reads that index,
 it skips the names with RESERVED_PREFIXES, and then removes the directory's mark. A user's file with
 such a name would stay missing on that copy, or return after its deletion. This program finds those
-names while the copy is absent, and makes GlusterFS compare their whole directories. Doing that for
-every directory would cost several round trips for each name after any interruption.
-Source: `index_fill_readdir` in xlators/features/index of GlusterFS 10.
-tests/models/missed_names.pml checks this, and shows what a late search misses (limitation L455).
+names while the copy is absent. Source: `index_fill_readdir` in xlators/features/index of GlusterFS
+10. tests/models/missed_names.pml checks this, and shows what a late search misses (L455).
+
+When a directory is created on an empty copy, the running bricks mark that all its names must be
+compared. If a brick that was absent then becomes the source of the healing, GlusterFS heals only
+the names in that brick's index, and removes all marks for entries. It never acts on the remaining
+mark for data, so the copy would lack the older files forever.
 
 The argument is the volume's `description_file`. The program needs a mount namespace of its own.
 """
 
 import os
+import stat
 import sys
 import time
 import uuid
@@ -39,18 +46,36 @@ def affected_directories(volume: Volume) -> dict[NodeName, list[uuid.UUID]]:
     indices = volume.directory / "indices"
     if not (indices / "xattrop").exists():  # A new brick has yet to create it.
         return found
+    others = {*volume.hosts} - {volume.node}
     with os.scandir(indices / "xattrop") as backlog:
         for entry in backlog:
-            if not _has_reserved_name(f"{indices}/entry-changes/{entry.name}"):
-                continue
             handle = volume.directory / "brick/.glusterfs" / handle_name(entry.name)
-            for node in {*volume.hosts} - {volume.node}:
-                mark = marking.read_mark(handle, node)
-                # Only extend a mark for the entries, so that no current copy counts as outdated.
-                # A directory's mark for data means that GlusterFS already compares all names.
+            if not _is_directory(handle):
+                continue
+            marks = {node: marking.read_mark(handle, node) for node in others}
+            for node, mark in marks.items():
+                # Only extend an existing mark, so that no current copy counts as outdated. With a
+                # mark for both entries and data, GlusterFS already compares all names.
                 if mark.entries and not mark.data:
+                    is_affected = _has_reserved_name(f"{indices}/entry-changes/{entry.name}")
+                elif mark.data and not mark.entries:
+                    # Wait until the third copy is current. The new mark also covers the metadata,
+                    # and could otherwise leave no copy to heal that from.
+                    is_affected = not any(marks[each].metadata for each in others - {node})
+                else:
+                    is_affected = False
+                if is_affected:
                     found.setdefault(node, []).append(uuid.UUID(entry.name))
     return found
+
+
+def _is_directory(handle: Path) -> bool:
+    """A directory's handle is a symbolic link. That of a user's link has a second name."""
+    try:
+        status = handle.lstat()
+    except FileNotFoundError:
+        return False
+    return stat.S_ISLNK(status.st_mode) and status.st_nlink == 1
 
 
 def _has_reserved_name(index: str) -> bool:
