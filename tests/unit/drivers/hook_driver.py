@@ -97,11 +97,12 @@ def content(path: Path) -> str:
 
 async def written(path: Path) -> str:
     """Wait until a hook has written a file, and return its content."""
-    async with asyncio.timeout(30):
-        while True:
-            if text := content(path):
-                return text
-            await asyncio.sleep(0.01)
+    # Rely on the test's timeout, which allows for the wait for a CPU. Beside CI's clusters, a new
+    # interpreter can need more than 30 seconds to start a hook.
+    while True:
+        if text := content(path):
+            return text
+        await asyncio.sleep(0.01)
 
 
 async def dies(pid: int) -> None:
