@@ -22,8 +22,9 @@ import os
 import stat
 import sys
 import time
+import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,7 +33,7 @@ from msgspec.structs import replace
 
 from hamgr.drivers.replicated_directory import check_state, marking
 from hamgr.drivers.replicated_directory import volume as volumes
-from hamgr.drivers.replicated_directory.brick_format import MARK_PREFIX
+from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE, MARK_PREFIX
 from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
 from hamgr.drivers.replicated_directory.check_state import DAY_S, PAUSE_MAX_S
 from hamgr.drivers.replicated_directory.outvoted import keep_content
@@ -53,6 +54,7 @@ _SETTLE_S = 2.0
 """It exceeds the time for which the kernel caches a mount's names and attributes."""
 _HEAL_S = 60.0
 _BATCH = 100
+_ID_BYTES = 16
 _CHUNK_BYTES = 1 << 20
 _ABSENT = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR)
 _DAMAGED = (errno.EIO, errno.EUCLEAN, errno.EBADMSG, errno.ENODATA)
@@ -107,8 +109,6 @@ class _CopyComparison:
 
     def is_suspect(self, path: Path) -> bool:
         """Take steps 1 and 2."""
-        # Keep this order. A brick gives a random ID to a file that has lost its own, unless the
-        # first lookup comes from a mount that sees the other copies.
         if not self._is_accessible(path):
             return True
         return not _agree([*self._read_all((self._volume.node, self._next), path).values()])
@@ -140,9 +140,31 @@ class _CopyComparison:
             # The directory that a client leaves when it exits would look like an empty copy.
             if node != self._volume.node and not root.is_mount():
                 raise OSError(f"the copy on {node} is not connected")
-        if is_accessible and _agree([*readings.values()]):
+        if not is_accessible:
+            # The copies give the name different IDs or types. A mark cannot repair that, so let no
+            # copy be outvoted.
+            unreadable = _EntryContent(is_readable=False)
+            readings = {node: each._replace(content=unreadable) for node, each in readings.items()}
+        if _agree([*readings.values()]):
             return None
         return None if any(map(self._has_marks, (path, *path.parents))) else readings
+
+    @contextmanager
+    def _opened(self, node: NodeName, path: Path) -> Iterator[int]:
+        """Yield an O_PATH descriptor of an entry on one copy.
+
+        Another node's copy is asked for the local entry's ID, never for its name. If the name had
+        no ID, because it has lost it or is just being created, the brick would invent one that the
+        other copies do not share, and the entry would become unusable on all nodes.
+        """
+        if node != self._volume.node and path.parts:
+            with opened(self._roots[self._volume.node], path) as entry:
+                identity = os.getxattr(path_of(entry), ID_ATTRIBUTE)
+            if len(identity) != _ID_BYTES:
+                raise OSError(errno.ENODATA, "the ID is damaged")
+            path = Path(".gfid", str(uuid.UUID(bytes=identity)))
+        with opened(self._roots[node], path) as entry:
+            yield entry
 
     def _is_accessible(self, path: Path) -> bool:
         try:
@@ -154,8 +176,8 @@ class _CopyComparison:
     def _has_marks(self, path: Path) -> bool:
         """Return whether a copy records a change of an entry that is in progress or was missed."""
         names = ("dirty", *map(volumes.client_name, self._volume.hosts))
-        for root, name in itertools.product(self._roots.values(), names):
-            with suppress(OSError), opened(root, path) as entry:
+        for node, name in itertools.product(self._roots, names):
+            with suppress(OSError), self._opened(node, path) as entry:
                 if any(os.getxattr(path_of(entry), MARK_PREFIX + name)):
                     return True
         return False
@@ -176,8 +198,10 @@ class _CopyComparison:
     def _read(self, node: NodeName, path: Path) -> _EntryReading:
         self._throttle.rest()
         try:
-            with opened(self._roots[node], path) as entry:
+            with self._opened(node, path) as entry:
                 status = os.fstat(entry)
+                if not status.st_nlink:  # The copy has lost the name, and kept only the ID.
+                    return _EntryReading(_EntryContent())
                 digest = b""
                 if stat.S_ISREG(status.st_mode):
                     digest = self._digest(entry) if status.st_size else b""
@@ -211,7 +235,7 @@ class _CopyComparison:
         if content.file_type != stat.S_IFREG or not content.digest or is_intact:
             return True
         try:
-            with opened(self._roots[node], path) as entry:
+            with self._opened(node, path) as entry:
                 if not stat.S_ISREG(os.fstat(entry).st_mode):
                     return False
                 kept = keep_content(self._volume.directory, path_of(entry), path, content.digest)

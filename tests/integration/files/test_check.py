@@ -5,6 +5,8 @@ import shutil
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -22,6 +24,12 @@ Nodes = list[LoopbackNode]
 @pytest.fixture
 def nodes() -> Iterator[Nodes]:
     with running_volume(("brick", "heal", "mount")) as running:
+        # A heal process changes the top directory once after its start, and the comparison leaves a
+        # changing entry to the next pass.
+        wait_for(
+            lambda: all(any(node.brick.glob(".glusterfs-anonymous-*")) for node in running),
+            "the start of the heal processes",
+        )
         yield running
 
 
@@ -69,6 +77,39 @@ def test_damage_is_repaired_by_the_majority_or_reported(nodes: Nodes) -> None:
     (n2.mount / "hopeless").write_text("restored")
     shutil.rmtree(n1.directory / "outvoted", ignore_errors=True)
     assert not compare(n1).finding(n1.volume, time.time())
+
+
+def test_new_file_regains_the_id_that_one_copy_has_lost(nodes: Nodes) -> None:
+    n1, n2, _ = nodes
+    with n1.entered() as volume, ExitStack() as stack:
+        comparison = check._CopyComparison(volume, stack)
+        (n1.mount / "file").write_text("content")
+        os.removexattr(n2.brick / "file", "trusted.gfid")
+        # Compare across the moment at which a brick stops regarding the file as being created.
+        time.sleep(0.5)
+        ends_at = time.monotonic() + 1.5
+        while time.monotonic() < ends_at:
+            comparison.is_suspect(Path("file"))
+    assert len({os.getxattr(node.brick / "file", "trusted.gfid") for node in nodes}) == 1
+
+
+def test_file_that_was_replaced_on_one_disk_is_repaired_or_reported(nodes: Nodes) -> None:
+    n1, n2, _ = nodes
+    (n1.mount / "file").write_text("content")
+    # A replacement on the disk leaves the former content under the file's ID.
+    (n2.brick / "file").unlink()
+    (n2.brick / "file").write_text("other")
+    assert b"file" in reported(nodes) or n2.contents() == {"file": b"content"}
+
+
+def test_different_ids_are_reported_and_not_marked(nodes: Nodes) -> None:
+    n1, n2, _ = nodes
+    (n1.mount / "file").write_text("content")
+    (n2.brick / "file").unlink()
+    (n2.brick / "file").write_text("content")
+    os.setxattr(n2.brick / "file", "trusted.gfid", os.urandom(16))
+    assert reported(nodes) == {b"file"}
+    assert not any(node.backlog() for node in nodes)
 
 
 def test_damaged_modes_and_owners_are_repaired(nodes: Nodes) -> None:
@@ -144,6 +185,20 @@ def test_changing_files_are_left_alone(nodes: Nodes, caplog: pytest.LogCaptureFi
             patch.setattr(check._CopyComparison, "is_suspect", lambda *_: True)
             assert not reported(nodes)
     assert not [each for each in caplog.records if each.levelname != "INFO"]
+
+
+def test_comparison_does_not_disturb_the_creation_of_a_name(nodes: Nodes) -> None:
+    n1, n2, _ = nodes
+    path = Path("directory")
+    with n1.entered() as volume, ExitStack() as stack:
+        comparison = check._CopyComparison(volume, stack)
+        with repeating(lambda: comparison._read_all(volume.hosts, path), 0):
+            for _ in range(100):
+                (n2.mount / path).mkdir()
+                # Beside any lookup, one copy can miss the creation. It is then marked and healed.
+                created = filter(Path.exists, (node.brick / path for node in nodes))
+                assert len({os.getxattr(each, "trusted.gfid") for each in created}) == 1
+                (n2.mount / path).rmdir()
 
 
 def test_interrupted_pass_does_not_count_and_continues(
