@@ -4,8 +4,6 @@ A database's worker may not create namespaces, so this uses landlock(7) and secc
 no privileges. They confine what a database server does for a statement. They are not meant for
 arbitrary machine code, which could still send signals and datagrams.
 
-`ISOLATING_COMMAND` is a weaker form, for a program of root's that has a mount namespace of its own.
-
 This file is also the program that applies the restrictions, and imports only the standard library.
 """
 
@@ -21,10 +19,6 @@ from pathlib import Path
 
 UNSUPPORTED = "the kernel does not offer Landlock, which confines a restore"
 REMEDY = "use Linux 5.19 or later with `landlock` in its parameter `lsm`; a container must allow it"
-_ISOLATE = "--isolate"
-ISOLATING_COMMAND = (sys.executable, "-I", "-m", "hamgr.adapters.process.sandbox", _ISOLATE)
-"""The words to put before a command line, whose program then cannot leave its mount namespace
-through another process's /proc/PID/root. On a kernel without Landlock, they have no effect."""
 
 # These numbers are the same on all architectures except Alpha and MIPS.
 _SYS_CREATE_RULESET = 444
@@ -38,7 +32,6 @@ _EXECUTE = 1
 _WRITE_FILE = 2
 _READ_FILE = 4
 _READ_DIRECTORY = 8
-_REFER = 1 << 13
 _ALL_ACCESS = (1 << 14) - 1
 _SECCOMP_ALLOW = 0x7FFF0000
 _SECCOMP_ERRNO = 0x00050000
@@ -80,31 +73,27 @@ def _visible(directory: Path, hidden: Collection[Path]) -> Iterator[os.DirEntry[
                 yield entry
 
 
-def _create_ruleset(access: int) -> int:
-    handled = struct.pack("=Q", access)
-    return _system_call(_SYS_CREATE_RULESET, handled, len(handled), 0)
-
-
-def _allow(ruleset: int, path: str, access: int) -> None:
-    descriptor = os.open(path, os.O_PATH)
-    try:
-        rule = struct.pack("=Qi", access, descriptor)
-        _system_call(_SYS_ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, 0)
-    finally:
-        os.close(descriptor)
-
-
 def _restrict_files(writable: str, hidden: Collection[Path], readable: Iterable[str]) -> None:
-    ruleset = _create_ruleset(_ALL_ACCESS)
+    handled = struct.pack("=Q", _ALL_ACCESS)
+    ruleset = _system_call(_SYS_CREATE_RULESET, handled, len(handled), 0)
+
+    def allow(path: str, access: int) -> None:
+        descriptor = os.open(path, os.O_PATH)
+        try:
+            rule = struct.pack("=Qi", access, descriptor)
+            _system_call(_SYS_ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, 0)
+        finally:
+            os.close(descriptor)
+
     for entry in _visible(Path("/"), hidden):
         with suppress(OSError):  # The entry has vanished, or is inaccessible anyway.
             listing = _READ_DIRECTORY if entry.is_dir() else 0
-            _allow(ruleset, entry.path, _EXECUTE | _READ_FILE | listing)
+            allow(entry.path, _EXECUTE | _READ_FILE | listing)
     for file in readable:
         with suppress(FileNotFoundError):
-            _allow(ruleset, file, _READ_FILE)
-    _allow(ruleset, os.devnull, _READ_FILE | _WRITE_FILE)
-    _allow(ruleset, writable, _ALL_ACCESS & ~_EXECUTE)
+            allow(file, _READ_FILE)
+    allow(os.devnull, _READ_FILE | _WRITE_FILE)
+    allow(writable, _ALL_ACCESS & ~_EXECUTE)
     _system_call(_SYS_RESTRICT_SELF, ruleset, 0)
 
 
@@ -141,17 +130,5 @@ def _main(paths: str, *argv: str) -> None:
         sys.exit(f"cannot run {argv[0]} in a sandbox: {error}")
 
 
-def _run_isolated(*argv: str) -> None:
-    """Enter a domain that allows all access to files. Any domain hides the processes outside it."""
-    if is_supported():
-        ruleset = _create_ruleset(_REFER)
-        _allow(ruleset, "/", _REFER)
-        _system_call(_SYS_RESTRICT_SELF, ruleset, 0)
-    os.execvp(argv[0], argv)
-
-
 if __name__ == "__main__":
-    if sys.argv[1] == _ISOLATE:
-        _run_isolated(*sys.argv[2:])
-    else:
-        _main(*sys.argv[1:])
+    _main(*sys.argv[1:])

@@ -139,9 +139,9 @@ class LoopbackNode:
             line = volumes.units(self.volume)[role].split("ExecStart=")[1].splitlines()[0]
             program, *words = shlex.split(line)
             options = [str(self.mount) if word == PATH else word for word in words]
-            if "-I" in options:
+            if role == "names":
                 options.remove("-I")  # Use this checkout, even if another one is installed.
-            if role != "names" and not is_served:
+            elif not is_served:
                 options = [each for each in options if not each.startswith("--volfile")]
                 options.append(f"--volfile={volfile}")
             with self.entered(), (self.home / f"{role}.log").open("a") as log:

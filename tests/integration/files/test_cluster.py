@@ -49,7 +49,11 @@ def test_backup_reads_the_copy_of_its_node_also_after_a_move(app: App) -> None:
 
 
 def test_link_makes_a_brick_create_no_file_outside_its_directory(app: App) -> None:
-    """See test_brick_confinement.py."""
+    """A brick runs as root, and follows a symbolic link that has the name of a file to be created.
+
+    An application on two nodes gets there by a race: one creates the link after the other has found
+    the name missing. A client that remembers missing names always wins that race.
+    """
     first, second, _ = app.cluster.site.nodes
     directory = directory_of(adopted.MOUNT)
     own = f"{directory}/followed"
