@@ -86,7 +86,11 @@ def _find_named_file(copy: AppCopy, directory: str) -> None:
         path = f"{directory}/{name}"
         if not name or (copy.files / path).exists():
             return
-        if os.path.exists(f"{app.files}/{path}"):
+        # Raise OSError unless the shared files are mounted and answer. The file would otherwise
+        # seem to be lost, and the operator would be advised to delete its row.
+        os.stat(f"{app.files}/{directory}")
+        with suppress(FileNotFoundError, NotADirectoryError):
+            os.stat(f"{app.files}/{path}")
             raise AppError(f"the backups lack the file {path} of a row", "run `hamgr app backup`")
         raise AppError(
             f"production and the latest backup lack the file {path} of a row",

@@ -44,6 +44,10 @@ def test_drill_requires_the_file_of_a_row_even_if_production_lacks_it(tmp_path, 
     monkeypatch.setattr(drill, "query_as_owner", lambda *_, **__: "contract.pdf")
     copy = MagicMock(files=tmp_path)
     copy.app.files = str(tmp_path / "production")
+    # Without the mount, nothing is known about production's file.
+    with pytest.raises(FileNotFoundError):
+        drill._find_named_file(copy, "uploads")
+    (tmp_path / "production/uploads").mkdir(parents=True)
     with pytest.raises(AppError):
         drill._find_named_file(copy, "uploads")
     (tmp_path / "uploads").mkdir()
