@@ -15,6 +15,7 @@ from hamgr.app.node.progress import ProgressSink, TaskMeter, show
 from hamgr.config.apps.application import Application
 from hamgr.drivers.replicated_directory import bulk
 from hamgr.drivers.replicated_directory.brick_format import BrickEntry, TreeItem, blocks
+from hamgr.read_ahead import read_ahead, request_content
 
 
 def copy_tree(app: Application, source: Path, target: Path, progress: ProgressSink | None) -> bool:
@@ -35,7 +36,8 @@ def copy_tree(app: Application, source: Path, target: Path, progress: ProgressSi
 
     def items() -> Iterator[TreeItem]:
         yield brick_entry(ManifestEntry.of(target.name, source.stat()), owner, is_top=True)
-        for path, status in scan(source):
+        listing = read_ahead(scan(source), lambda each: request_content(source / each[0]))
+        for path, status in listing:
             entry = ManifestEntry.of(path, status)
             exact = entry._replace(permissions=stat.S_IMODE(status.st_mode))
             yield from entry_items(source, exact, owner, os.readlink)

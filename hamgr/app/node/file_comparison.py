@@ -33,6 +33,7 @@ from hamgr.app.node.file_changes import (
 )
 from hamgr.app.node.repository import SavedEntry
 from hamgr.app.secrets import AppError
+from hamgr.read_ahead import read_ahead, request_content
 
 RECENT_S = 2.0
 """A change time younger than this many seconds is not trusted. Timestamps are coarse, so the file
@@ -287,7 +288,13 @@ class FileComparison:
         with ExitStack() as stack:
             wanted = stack.enter_context(opened_below(wanted, os.path.basename(path)))
             present = stack.enter_context(opened_below(present, os.path.basename(path)))
-            for name in _names(wanted):
+
+            def request(name: bytes) -> None:
+                request_content(name, wanted)
+                if self.is_local:  # Through a mount, each further call would cross the network.
+                    request_content(name, present)
+
+            for name in read_ahead(_names(wanted), request):
                 balance.add(self._compare(wanted, present, os.path.join(path, name), count))
             for name in _names(present):
                 if not status_of(wanted, name) and os.path.join(path, name) not in self.ignored:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Self
 
+from hamgr.drivers.replicated_directory.brick_format import pinned
 from hamgr.files import directory_of
 
 Listing = Iterable[tuple[str, os.stat_result]]
@@ -93,10 +94,14 @@ class ManifestEntry(NamedTuple):
         Raises FileNotFoundError if the file has been removed or replaced since the scan.
         """
         path = os.path.join(root, self.path)
-        with open(os.open(path, os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as reader:
-            if _inode(os.fstat(reader.fileno())) != self.inode:
+        # Check the file before opening it. The application can replace a directory on the way with
+        # a link to /dev, and merely opening a device such as a watchdog has effects.
+        with pinned(path, 0) as entry:
+            status = entry.stat()
+            if _inode(status) != self.inode or not stat.S_ISREG(status.st_mode):
                 raise FileNotFoundError(f"{path} has been replaced during the copy")
-            yield reader
+            with entry.open("rb") as reader:
+                yield reader
 
 
 class MirrorManifest:

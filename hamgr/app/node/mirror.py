@@ -23,6 +23,7 @@ from hamgr.drivers.replicated_directory.brick_format import TreeItem, sync_file_
 from hamgr.drivers.replicated_directory.bulk import FILES_MIN
 from hamgr.drivers.replicated_directory.local_copy import OutdatedCopy, current_files
 from hamgr.files import remove_tree
+from hamgr.read_ahead import read_ahead, request_content
 
 _CATCH_UP_S = 30
 _RECENT_NS = 2 * 10**9
@@ -139,7 +140,7 @@ class Mirror:
         yield brick_entry(top, self._owner, is_top=True)
         _, missing = self._manifest.missing()
         directories = [""]
-        for entry in missing:
+        for entry in read_ahead(missing, lambda each: request_content(self._source / each.path)):
             # Skip an entry that is out of depth-first order, because the bulk copy would put it
             # into the wrong directory. This happens if a directory is renamed and renamed back
             # during the scan. `_copy` copies the skipped entries later.

@@ -26,6 +26,7 @@ from hamgr import programs
 from hamgr.drivers.replicated_directory.brick_walk import entries, path_of
 from hamgr.drivers.replicated_directory.volume import SERVER
 from hamgr.programs import Unlimited
+from hamgr.read_ahead import read_ahead, request_content
 
 TESTED_VERSIONS = (10,)
 """The major versions of GlusterFS with which tests/integration/files/test_bulk.py has passed."""
@@ -123,8 +124,9 @@ def read_brick(
 def _read_directory(
     directory: Path, depth: int, skipped: tuple[str, ...], has_contents: bool
 ) -> Iterator[TreeItem]:
-    with os.scandir(directory) as children:
-        for child in children:
+    with os.scandir(directory) as found:
+        children = read_ahead(found, lambda each: request_content(each.path))
+        for child in children if has_contents else found:
             if not child.name.startswith(skipped):
                 with suppress(FileNotFoundError), pinned(child.path, 0) as path:
                     yield from _read_entry(path, child.name, depth, has_contents)

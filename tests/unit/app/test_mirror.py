@@ -3,12 +3,14 @@
 import os
 import pwd
 import shutil
+import stat
 from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
 
 from hamgr.app.node import old_installation
+from hamgr.app.node.manifest import ManifestEntry
 from hamgr.app.node.mirror import Mirror
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.profile import ProfileDirectory
@@ -119,3 +121,12 @@ def test_further_pass_copies_a_change_of_a_files_permissions(old: Path) -> None:
     (old / "kept").chmod(0o600)
     first.update(is_final=True)
     assert (old.with_name("new") / "kept").stat().st_mode & 0o777 == 0o600
+
+
+def test_special_file_in_the_place_of_a_scanned_one_is_not_opened(old: Path) -> None:
+    entry = ManifestEntry.of("kept", (old / "kept").stat())
+    (old / "kept").unlink()
+    # A socket stands for a device, because an attempt to open it fails with another error.
+    os.mknod(old / "kept", stat.S_IFSOCK)
+    with pytest.raises(FileNotFoundError), entry.opened(old):
+        pass
