@@ -13,6 +13,9 @@ WINDOW_S = 60.0
 MEASURE_S = 3.0
 """The shortest period that gives a useful rate."""
 _SAMPLE_S = 1.0
+_BEGUN_SHARE = 1e-4
+"""The part of the work that must be done for an estimate. A program that is still preparing
+writes a few bytes, whose rate would predict years."""
 
 
 class ProgressEstimator:
@@ -45,7 +48,8 @@ class ProgressEstimator:
             samples.popleft()
         since, done_before = samples[0]
         remaining_s = None
-        if now - since >= MEASURE_S and done_before < done <= total:
+        has_begun = done >= total * _BEGUN_SHARE
+        if has_begun and now - since >= MEASURE_S and done_before < done <= total:
             remaining_s = math.ceil((total - done) * (now - since) / (done - done_before))
         return StepProgress(
             done=done, total=max(done, total), unit=self._unit, remaining_s=remaining_s
