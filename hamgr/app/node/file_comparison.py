@@ -48,6 +48,8 @@ _BLOCK_BYTES = 1 << 18
 """The size of one read, and the unit of cost in `_Balance`: writing this many bytes to the shared
 files takes about as long as creating one file there."""
 _ROUNDING_S = 2e-6
+_COPY_SHIFT_S = 1.0
+"""The most by which a file's modification time differs between two copies."""
 _KINDS = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 _READ = os.O_NOFOLLOW | os.O_NONBLOCK
 _UNREADABLE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EINVAL, errno.ESTALE, errno.EIO)
@@ -106,6 +108,9 @@ class FileComparison:
     """The Unix time at which the snapshot given to `load` began. It is set only if the snapshot was
     not taken from `present` but, for example, from another node's copy. Its timestamps then cannot
     be compared exactly with those in `present`."""
+    on_damage: Callable[[bytes], None]
+    """Gets the path of each file that differs from the backup despite an equal modification time.
+    A disk has probably damaged either the live file, or the copy from which it was saved."""
 
     def __post_init__(self) -> None:
         self.lists.executescript(_SCHEMA)
@@ -223,10 +228,9 @@ class FileComparison:
         shift_s = abs(known.modified - status.st_mtime)
         if self.foreign_since is None:
             return max(shift_s, abs(known.changed - status.st_ctime)) < _ROUNDING_S
-        # The snapshot was taken from another copy of the files. Modification times differ slightly
-        # between copies, so allow one second. Change times cannot be compared at all, so require
-        # that the live file last changed well before the snapshot began.
-        return shift_s < 1 and status.st_ctime < self.foreign_since - CLOCK_ERROR_S
+        # The snapshot was taken from another copy of the files. Change times cannot be compared,
+        # so require that the live file last changed well before the snapshot began.
+        return shift_s < _COPY_SHIFT_S and status.st_ctime < self.foreign_since - CLOCK_ERROR_S
 
     def compare(self, restored: Path, count: Callable[[], None]) -> None:
         """Compare each doubtful entry's content with the backup, and record the changes needed.
@@ -274,6 +278,8 @@ class FileComparison:
                 entry = _KnownEntry(status.st_mode, status.st_size, *times, str(status.st_ino))
                 self._know(path, entry)
                 return _Balance(rest=1 + status.st_size / _BLOCK_BYTES)
+            elif _seems_unmodified(saved, status):
+                self.on_damage(path)
         except OSError as error:
             if error.errno not in _UNREADABLE:
                 raise
@@ -339,6 +345,13 @@ def _names(directory: int) -> Iterator[bytes]:
 
 def _outline(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_mode, status.st_uid, status.st_size
+
+
+def _seems_unmodified(saved: os.stat_result, status: os.stat_result) -> bool:
+    """Ignore the size, because the repair of a file system can truncate a file."""
+    has_same_access = (saved.st_mode, saved.st_uid) == (status.st_mode, status.st_uid)
+    is_file = stat.S_ISREG(saved.st_mode)
+    return is_file and has_same_access and abs(saved.st_mtime - status.st_mtime) < _COPY_SHIFT_S
 
 
 def _has_same_content(wanted: int, present: int, name: bytes, saved: os.stat_result) -> bool:

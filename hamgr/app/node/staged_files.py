@@ -18,6 +18,7 @@ import secrets
 import shutil
 import sqlite3
 import stat
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property
@@ -153,6 +154,7 @@ class StagedFiles:
         self._user = pwd.getpwnam(app.user)
         path = Path(app.files, f"{RESTORE_PREFIX}{files.label}")
         self._directory = RestoreDirectory(path, self._user)
+        self._damaged = 0
 
     def stage(self) -> None:
         """Restore the files that differ from the backup into the restore's working directory.
@@ -293,8 +295,22 @@ class StagedFiles:
             whole.difference_update(comparison.changes())
             needs_scan = bool(whole) and not is_stopped
             comparison.lists.commit()
-            header = PlanHeader(caveat(point), pending if needs_scan else None)
+            header = PlanHeader(self._with_damage(caveat(point)), pending if needs_scan else None)
             self._directory.write_plan(header, comparison.changes())
+
+    def _note_damage(self, path: bytes) -> None:
+        self._damaged += 1
+        # Write the file's name only to the log, because it can be confidential.
+        sys.stderr.write(f"{os.fsdecode(path)!a} differs from its backup, but has the same time\n")
+
+    def _with_damage(self, note: str) -> str:
+        if not self._damaged:
+            return note
+        warning = (
+            f"{self._damaged} of the replaced files differed from the backup although they were "
+            "not modified; check which version is damaged: `hamgr app logs` names them"
+        )
+        return "; ".join(filter(None, (note, warning)))
 
     def _complete_plan(self, note: str, pending: PendingScan, source: CurrentFiles) -> None:
         target = math.inf if self._files.target is None else self._files.target
@@ -387,6 +403,7 @@ class StagedFiles:
                     directories=[*map(os.fsencode, self._app.saved_directories)],
                     ignored={*map(os.fsencode, self._app.shared_caches)},
                     owner=self._user.pw_uid,
+                    on_damage=self._note_damage,
                 )
         except sqlite3.Error as error:
             raise AppError(f"cannot use {file}: {error}", "check that disk's free space") from None

@@ -98,6 +98,24 @@ def test_differences_are_replaced_and_returned(volume: RestoredVolume, replacing
 
 
 @pytest.mark.nightly
+def test_backup_of_a_damaged_copy_replaces_no_file_silently(
+    volume: RestoredVolume, capsys: pytest.CaptureFixture[str]
+) -> None:
+    change(
+        volume.brick / "uploads", "touch -r same ../../t; echo SAME >same; touch -r ../../t same"
+    )
+    with volume.on(0):
+        volume.saved.back_up()
+    with volume.on(1) as files:
+        files.stage()
+    with volume.on(1) as files:
+        note = files.replace("7")
+    assert "`hamgr app logs`" in note
+    assert "uploads/same" in capsys.readouterr().err
+    assert (volume.nodes[1].brick / ".hamgr-restore-1/old/uploads/same").read_text() == "same\n"
+
+
+@pytest.mark.nightly
 def test_comparison_survives_a_power_cut(volume: RestoredVolume, tmp_path: Path) -> None:
     """The lists have another disk than the copy, so writing the plan does not flush them."""
     disk = Disk(tmp_path / "system")

@@ -30,7 +30,13 @@ def staged(root, fill=FILL, damage=DAMAGE):
     change(root, f"cp -a wanted/uploads .; cd uploads; {damage}")
     with closing(sqlite3.connect("")) as lists:
         comparison = FileComparison(
-            lists=lists, present=root, is_local=True, directories=(), ignored=(), owner=0
+            lists=lists,
+            present=root,
+            is_local=True,
+            directories=(),
+            ignored=(),
+            owner=0,
+            on_damage=lambda path: None,
         )
         comparison.doubt(b"uploads")
         comparison.compare(root / "wanted", lambda: None)
