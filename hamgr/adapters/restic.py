@@ -32,6 +32,9 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _STACK_FRAME = re.compile(r"(?m)^.*\n\s+\S+\.(go|s):\d+.*$")
 """restic appends a stack trace to the errors that it does not expect."""
 _SUPERVISED = ("setpriv", "--pdeathsig", "INT", "--")
+_ONE_OUTPUT = ("sh", "-c", 'exec "$@" >&2', "sh")
+_LOST_PACK = re.compile(r"pack ([0-9a-f]+): (?!not referenced)")
+"""An error of `restic check`. A pack that no index refers to is left by any interrupted backup."""
 
 
 class ResticError(OSError):
@@ -44,6 +47,10 @@ class MissingRepository(ResticError):
 
 class LockedRepository(ResticError):
     """`forget` and `prune` exclude all other writers. Try again later."""
+
+
+class _PacksChecked(Exception):
+    """`restic check` has compared the index with the packs."""
 
 
 class Storage(Protocol):
@@ -180,6 +187,25 @@ class Restic:
         self.run("prune", "--quiet", *options, timeout_s=None)
         return bool(before - packs())
 
+    def lost_packs(self) -> list[str]:
+        """Return the IDs of the packs that the index names, but that are missing or truncated.
+
+        This reads no pack, and takes no lock. During a `prune`, it can fail or report too much.
+        """
+        lost = []
+
+        def examine(line: str) -> None:
+            if found := _LOST_PACK.match(line):
+                lost.append(found[1])
+            # End the check before it reads each directory of each snapshot, which can take hours.
+            if line.startswith("check snapshots"):
+                raise _PacksChecked
+
+        command = ("check", "--no-lock", "--with-cache")
+        with suppress(_PacksChecked):
+            self.run(*command, prefix=_ONE_OUTPUT, on_error=examine, timeout_s=None)
+        return lost
+
     def remove_stale_locks(self) -> None:
         """Remove the locks of processes that were killed, or whose machine has failed."""
         self._execute(("unlock",))
@@ -202,6 +228,8 @@ class Restic:
             return ResticError(f"the passphrase does not decrypt {where}; give the right one")
         if re.search("ciphertext verification failed|nonce is invalid", output):
             return ResticError(f"{where} has damaged data; see `restic check --read-data`")
+        if re.search("StreamPack: .*(no such file|does not exist|unexpected EOF)", output):
+            return ResticError(f"{where} has lost some of its files; see `restic check`")
         if re.search(f"{re.escape(where)}/.*(no space left|quota exceeded)", output):
             return ResticError(f"{where} is full; add some space, or see docs/how-to/backups.md")
         output = _STACK_FRAME.sub("", output)

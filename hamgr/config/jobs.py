@@ -11,6 +11,7 @@ from hamgr.config.apps.application import (
     FILES_JOB,
     POINT_JOB,
     PROTECTION_JOB,
+    REPOSITORY_CHECK_JOB,
     SECOND_REPOSITORY_JOB,
     TASK_JOB,
     Application,
@@ -131,7 +132,10 @@ def _repository_jobs(app: Application) -> Iterator[JobConfig]:
     """Yield the jobs that protect the backups. Until the installation ends, there are none."""
     if not (app.backup and app.is_installed):
         return
-    modules = {PROTECTION_JOB: "hamgr.app.node.history_protection"}
+    modules = {
+        PROTECTION_JOB: "hamgr.app.node.history_protection",
+        REPOSITORY_CHECK_JOB: "hamgr.app.node.repository_check",
+    }
     if app.backup.point_days:
         modules[POINT_JOB] = "hamgr.app.node.point_check"
     if app.backup.second:

@@ -92,6 +92,7 @@ GROUP_SUFFIXES = (
 )
 FILES_JOB = "files"
 """The job of the group "backup", which saves the directories and the configuration."""
+REPOSITORY_CHECK_JOB = "repository-check"
 POINT_JOB = "weekly-point"
 PROTECTION_JOB = "protection"
 SECOND_REPOSITORY_JOB = "second-repository"

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
-from hamgr.app.node import backup, progress, repository
+from hamgr.app.node import backup, progress, repository, repository_check
 from hamgr.app.node.backup import CREATE
 from hamgr.app.node.file_changes import EntryChange
 from hamgr.app.node.restore_directory import PlanHeader, RestoreDirectory
@@ -130,6 +130,27 @@ def test_a_damaged_file_fails_the_restore(own: SavedApplication) -> None:
     pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
     with pytest.raises(OSError, match="damaged data"):
         restored(own, None)
+
+
+@pytest.mark.affected("Backups")
+@pytest.mark.parametrize("is_truncated", [False, True])
+def test_lost_pack_is_reported_until_it_is_put_back(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch, is_truncated: bool
+) -> None:
+    monkeypatch.setattr(repository_check, "PAUSE_S", 0)
+    write(own, file=os.urandom(100_000).hex())
+    own.back_up(CREATE)
+    restic = own.repository().restic
+    pack = max(own.storage.glob("*/data/*/*"), key=lambda each: each.stat().st_size)
+    # An interrupted backup leaves such a pack, which is harmless.
+    copy = Path(shutil.copy(pack, pack.with_name(pack.name[:2].ljust(64, "0"))))
+    pack.unlink()
+    if is_truncated:
+        pack.write_bytes(copy.read_bytes()[:100])
+    with pytest.raises(AppError):
+        repository_check.require_complete(restic)
+    shutil.copy(copy, pack)
+    repository_check.require_complete(restic)
 
 
 def test_a_restore_does_not_write_through_a_link(own: SavedApplication, tmp_path: Path) -> None:
