@@ -372,8 +372,9 @@ def test_returned_restore_is_in_no_backup_and_excuses_no_loss(
     own.back_up(CREATE)
     before = own.repository().snapshots
     staged = own.mount / f"{repository.RESTORE_PREFIX}1"
-    (staged / "new/uploads/restored").mkdir(parents=True)
     directory = RestoreDirectory(staged, USER)
+    with directory.opened(b"new", creates=True):
+        (staged / "new/uploads/restored").mkdir(parents=True)
     changes = [EntryChange(b"uploads", is_staged=True)]
     directory.prepare(changes)
     directory.write_plan(PlanHeader(), changes)
