@@ -22,6 +22,7 @@ from tests.integration.files.transfers import SERVE, running
 from tests.integration.install.disks import Disk
 from tests.support.file_backups import USER, SavedApplication
 from tests.support.file_trees import DAMAGE, FILL, LATE, change, state
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -98,6 +99,7 @@ def test_differences_are_replaced_and_returned(volume: RestoredVolume, replacing
 
 
 @pytest.mark.nightly
+@known_limitation("L495")
 def test_backup_of_a_damaged_copy_replaces_no_file_silently(
     volume: RestoredVolume, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -113,6 +115,8 @@ def test_backup_of_a_damaged_copy_replaces_no_file_silently(
     assert "`hamgr app logs`" in note
     assert "uploads/same" in capsys.readouterr().err
     assert (volume.nodes[1].brick / ".hamgr-restore-1/old/uploads/same").read_text() == "same\n"
+    restored = (volume.nodes[1].brick / "uploads/same").read_text()
+    expect(restored == "same\n", "one damaged copy does not replace two good ones")
 
 
 @pytest.mark.nightly
