@@ -4,7 +4,8 @@ Usage: python -m hamgr.app.node.backup NAME [create] [allow-empty] [accept-delet
 
 The job reads this node's copy of the replicated files directly from the disk. If that copy is out
 of date, it reads through the network mount. A file is certain to be saved if it exists throughout
-two consecutive snapshots.
+two consecutive snapshots. The other copies must confirm what has changed, so that one node's
+disk cannot put a damaged file into the backups.
 
 A *recoverable period* is a series of snapshots without a gap. A pause longer than `files_interval`
 counts as a gap, unless the job was merely slow. A slow job takes fewer snapshots, but is never
@@ -42,7 +43,7 @@ from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import bundle, files
 from hamgr.app.node import repository as stored
 from hamgr.app.node.applied import await_mount
-from hamgr.app.node.change_detection import needs_one_scan, prepare_detection
+from hamgr.app.node.change_detection import changed_paths, needs_one_scan, prepare_detection
 from hamgr.app.node.orders import TaskContext, run_order, running_operation
 from hamgr.app.node.progress import ProgressSink, TaskMeter, show
 from hamgr.app.node.repository import (
@@ -144,6 +145,12 @@ class _Summary(Struct):
     files_changed: int = 0
     files_unmodified: int = 0
     total_files_processed: int = 0
+    dirs_new: int = 0
+    dirs_changed: int = 0
+
+    @property
+    def equals_parent(self) -> bool:
+        return not (self.files_new or self.files_changed or self.dirs_new or self.dirs_changed)
 
 
 class _Error(Struct):
@@ -467,12 +474,15 @@ class AppBackupRun:
             unchecked=detection.unchecked,
         )
         summary = self._read(source, [*command, *detection.options], names)
+        if source.is_local and not last:
+            show("comparing the files with the other copies")
+        changed = changed_paths(self._repository, last, summary.snapshot_id, top)
         try:
-            source.verify()
+            source.verify(() if detection.parent is last and summary.equals_parent else changed)
         except OutdatedCopy:
-            # The local copy fell behind during the scan, so discard the snapshot. A failure to do
-            # so is harmless: restores ignore an unverified snapshot, and `remove_obsolete` deletes
-            # it later.
+            # The local copy fell behind during the scan, or its disk has damaged a file, so discard
+            # the snapshot. A failure to do so is harmless: restores ignore an unverified snapshot,
+            # and `remove_obsolete` deletes it later.
             with suppress(ResticError):
                 self._restic.run("forget", "--quiet", summary.snapshot_id)
             raise

@@ -18,8 +18,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from hamgr.adapters.restic import ResticSnapshot
+from hamgr.adapters.restic import ResticError, ResticSnapshot
 from hamgr.app.node.file_walk import WalkedFile, walk_subdirectory
+from hamgr.app.node.garbled_names import OriginalNames
+from hamgr.app.node.repository import AppRepository
 from hamgr.drivers.replicated_directory.local_copy import CurrentFiles
 
 CLOCK_ERROR_S = 60
@@ -62,6 +64,39 @@ def needs_one_scan(snapshots: Sequence[ResticSnapshot], source: CurrentFiles) ->
     """Return whether one scan of `source` gives an exact snapshot, and reads only changed files."""
     parent = _latest_from(snapshots, source)
     return parent is not None and not parent.value("unchecked")
+
+
+def changed_paths(
+    repository: AppRepository, last: ResticSnapshot | None, new: str, top: Path
+) -> Iterator[Path]:
+    """Yield what the snapshot `new` of the directory `top` has changed since the snapshot `last`.
+
+    These are the new and modified entries, and the directories from which one has disappeared. The
+    paths are relative. Raises ResticError or OSError.
+    """
+    names = OriginalNames(top)
+    if last:
+        # Continue below if the earlier snapshot is damaged, which must not prevent new ones.
+        with suppress(ResticError):
+            for path in _changed_since(repository, last, new):
+                yield from names.paths(path)
+            return
+    for entry in repository.entries(new):
+        yield from names.paths(Path(entry.path[1:]))
+
+
+def _changed_since(repository: AppRepository, last: ResticSnapshot, new: str) -> Iterator[Path]:
+    shrunken = {Path()}
+    removed = None
+    for change in repository.changes(last.id, new):
+        path = Path(change.path[1:])
+        if not change.is_removal:
+            yield path
+        elif removed not in path.parents:  # restic lists a removed tree from its top.
+            removed = path
+            if path.parent not in shrunken:
+                shrunken.add(path.parent)
+                yield path.parent
 
 
 def _latest_from(

@@ -53,9 +53,9 @@ tag `content`."""
 VERIFIED = "verified"
 """The value of the tag `part` for a small marker snapshot that confirms a file snapshot.
 
-The marker says that the node's copy of the files was still up to date when the backup ended. Its
-tag `snapshot` has the file snapshot's ID. Tagging the file snapshot instead would need an exclusive
-lock on the repository, and would fail whenever a stale lock exists.
+The marker says that the node's copy of the files was still up to date when the backup ended, and
+not outvoted by the others. Its tag `snapshot` has the file snapshot's ID. Tagging the file snapshot
+instead would need an exclusive lock on the repository, and would fail whenever a stale lock exists.
 """
 CONFIGURATION_FILE = "configuration.json"
 RESTORE_PREFIX = ".hamgr-restore-"
@@ -139,9 +139,17 @@ class RestorePoint:
         return self.base is None or self.newer is not None
 
 
-class _Change(Struct):
+class SavedChange(Struct):
+    """A line of `restic diff`. The last one has statistics, and no path."""
+
     path: str = ""
+    """It begins with a slash, and that of a directory ends with one."""
     modifier: str = ""
+
+    @property
+    def is_removal(self) -> bool:
+        """Whether the later snapshot lacks the entry."""
+        return self.modifier == "-"
 
 
 class SavedEntry(Struct):
@@ -522,6 +530,12 @@ class AppRepository:
         entries = (decoded(line, SavedEntry) for line in lines)
         return (entry for entry in entries if entry.path)
 
+    def changes(self, earlier: str, later: str) -> Iterator[SavedChange]:
+        """Yield the entries that were added, removed or given another content or type."""
+        lines = self._lines("diff", "--no-lock", "--json", earlier, later)
+        changes = (decoded(line, SavedChange) for line in lines)
+        return (change for change in changes if change.path)
+
     def _lines(self, *command: str) -> Iterator[str]:
         # Buffer restic's output in a temporary file, and not in memory: the listing of a million
         # files takes 300 MB.
@@ -615,9 +629,8 @@ class AppRepository:
         `other` compared with `base`.
         """
         if not paths:
-            lines = self._lines("diff", "--no-lock", "--json", base.id, other.id)
-            changes = (decoded(line, _Change) for line in lines)
-            changed = (each.path for each in changes if each.modifier not in ("", "-"))
+            changes = self.changes(base.id, other.id)
+            changed = (each.path for each in changes if not each.is_removal)
             paths = covering_paths(path[1:] for path in changed if not path.endswith("/"))
         return [*map(_pattern, paths)]
 

@@ -19,9 +19,9 @@ import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from ctypes import c_int, c_size_t, c_ssize_t, c_void_p
+from ctypes import c_int, c_int64, c_size_t, c_ssize_t, c_void_p
 from functools import partial
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -33,6 +33,7 @@ _THREADS = 16
 """While a node is down, the index lists each changed file, and each costs two round trips."""
 _ID_BYTES = 16
 _MARK_BYTES = 12
+_READ_BYTES = 1 << 18
 _STAT_BYTES_MAX = 512
 _NAME_OFFSET = 19
 """The position of `d_name` in `struct dirent64`, on all architectures."""
@@ -92,13 +93,13 @@ def _has_marked(brick: MarkSource, copy: str) -> bool:
     """
     known: set[uuid.UUID] = set()
     for _ in range(_PASSES_MAX):
-        count = len(known)
+        before = len(known)
         for entry in brick.backlog(copy):
             if entry.is_marked:
                 return True
             if entry.is_directory:
                 known.add(entry.id)
-        if len(known) == count:
+        if len(known) == before:
             return False
     return True
 
@@ -167,6 +168,21 @@ class BrickClient:
         # Unless it is asked for each file's status, the brick returns the numbers of its own disk.
         return self._listing(directory.bytes, ctypes.create_string_buffer(_STAT_BYTES_MAX))
 
+    def names(self, directory: uuid.UUID) -> Iterator[str]:
+        """Yield the names in a directory. This is faster than `entries`."""
+        return (name for name, _ in self._listing(directory.bytes, None))
+
+    def content(self, file: uuid.UUID) -> Iterator[bytes]:
+        """Yield the content of a regular file in blocks."""
+        block = ctypes.create_string_buffer(_READ_BYTES)
+        with self._opened(file.bytes) as handle:
+            read = partial(self._number, "glfs_h_anonymous_read", self._volume, handle, block)
+            for offset in count(0, _READ_BYTES):
+                size = read(c_size_t(_READ_BYTES), c_int64(offset), kind=c_ssize_t)
+                yield ctypes.string_at(block, size)
+                if size < _READ_BYTES:
+                    return
+
     def _entry(self, copy: str, file: uuid.UUID) -> BacklogEntry | None:
         try:
             with self._opened(file.bytes) as handle:
@@ -181,14 +197,16 @@ class BrickClient:
             listing = self._pointer("glfs_h_opendir", self._volume, handle)
             entry = ctypes.create_string_buffer(_NAME_OFFSET + 512)
             found = c_void_p()
-            while True:
-                self._number("glfs_readdirplus_r", listing, status, entry, ctypes.byref(found))
-                if not found.value:
-                    break
-                name = os.fsdecode(ctypes.string_at(ctypes.addressof(entry) + _NAME_OFFSET))
-                if name not in (".", ".."):
-                    yield name, ctypes.c_uint64.from_buffer(entry).value
-            self._number("glfs_closedir", listing)
+            try:
+                while True:
+                    self._number("glfs_readdirplus_r", listing, status, entry, ctypes.byref(found))
+                    if not found.value:
+                        break
+                    name = os.fsdecode(ctypes.string_at(ctypes.addressof(entry) + _NAME_OFFSET))
+                    if name not in (".", ".."):
+                        yield name, ctypes.c_uint64.from_buffer(entry).value
+            finally:
+                self._number("glfs_closedir", listing)
 
     def _is_directory(self, handle: c_void_p) -> bool:
         """Try to open it, because the layout of `struct stat` depends on the architecture."""
@@ -224,18 +242,22 @@ class BrickClient:
             raise self._error()
         return c_void_p(result)
 
-    def _number(self, name: str, *arguments: object, kind: Any = c_int) -> None:
+    def _number(self, name: str, *arguments: object, kind: Any = c_int) -> int:
         function = getattr(self._library, name)
         function.restype = kind
-        if function(*arguments) < 0:
+        if (result := int(function(*arguments))) < 0:
             raise self._error()
+        return result
 
     def _error(self) -> OSError:
         return OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), self.name)
 
 
-def _answering(own: BrickClient, others: Sequence[BrickClient]) -> list[BrickClient]:
-    """Connect in parallel, so that a node without power costs little time."""
+def connect_all(own: BrickClient, others: Sequence[BrickClient]) -> list[BrickClient]:
+    """Return the bricks that answer.
+
+    They are connected in parallel, so that a node without power costs little time.
+    """
     results = queue.Queue[BrickClient | None]()
 
     def connect(brick: BrickClient) -> None:
@@ -259,7 +281,7 @@ def _answering(own: BrickClient, others: Sequence[BrickClient]) -> list[BrickCli
 def _ask(directory: str, *volfiles: str) -> str:
     try:
         own, *others = (BrickClient(Path(each)) for each in volfiles)
-        answering = _answering(own, others)
+        answering = connect_all(own, others)
         # Require the local brick to run: until it starts, the others may not have marked what it
         # has lost by a return to a snapshot (see `copies`).
         if own not in answering:

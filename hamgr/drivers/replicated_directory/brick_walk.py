@@ -1,9 +1,10 @@
 """Lets root visit the users' entries in a copy that is in use. The functions raise OSError."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import IO
 
 _INTERNAL = (".glusterfs", ".hamgr-")
 
@@ -42,3 +43,16 @@ def entries(brick: Path, directory: Path, skipped: tuple[str, ...] = _INTERNAL) 
                 yield directory / entry.name
                 if entry.is_dir(follow_symlinks=False):
                     yield from entries(brick, directory / entry.name)
+
+
+def write_paths(file: IO[bytes], paths: Iterable[Path]) -> None:
+    """Write paths, each followed by a null byte."""
+    file.writelines(bytes(path) + b"\0" for path in paths)
+
+
+def read_paths(file: IO[bytes]) -> Iterator[Path]:
+    """Yield the paths that `write_paths` has written, without holding a list of them."""
+    rest = b""
+    while block := file.read(1 << 16):
+        *paths, rest = (rest + block).split(b"\0")
+        yield from (Path(os.fsdecode(each)) for each in paths)

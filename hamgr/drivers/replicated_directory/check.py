@@ -10,6 +10,8 @@ Each host runs it as a unit. It lists its own brick, and for each entry:
    outdated. The heal process then replaces it.
 5. It reports the entry if the copies still differ.
 
+The entries that a backup has found to differ (see `entry_check`) come first, from step 3 on.
+
 It never writes to a brick itself, so GlusterFS's locks order a repair with the users' writes. The
 argument names a file with the `Volume`. The program needs a mount namespace of its own.
 """
@@ -34,8 +36,8 @@ from msgspec.structs import replace
 from hamgr.drivers.replicated_directory import check_state, marking
 from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE, MARK_PREFIX
-from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
-from hamgr.drivers.replicated_directory.check_state import DAY_S, PAUSE_MAX_S
+from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of, read_paths
+from hamgr.drivers.replicated_directory.check_state import DAY_S, PAUSE_MAX_S, SUSPECTS
 from hamgr.drivers.replicated_directory.outvoted import keep_content
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
@@ -310,8 +312,30 @@ def _listed(known: Iterable[bytes], differing: Sequence[Path]) -> tuple[bytes, .
     return tuple(dict.fromkeys((*known, *map(bytes, differing))))[:_BATCH]
 
 
+def _resolve_suspects(
+    comparison: _CopyComparison, directory: Path, state: check_state.ComparisonState
+) -> check_state.ComparisonState:
+    """Repair or report the entries in the file SUSPECTS, if it exists. Return the new state."""
+    try:
+        file = (directory / SUSPECTS).open("rb")
+    except FileNotFoundError:
+        return state
+    with file:
+        paths = read_paths(file)
+        while batch := [*itertools.islice(paths, _BATCH)]:
+            state = replace(state, differing=_listed(state.differing, comparison.resolve(batch)))
+            check_state.save(directory, state)
+        # Keep a list that another backup has stored meanwhile.
+        if os.fstat(file.fileno()).st_nlink:
+            (directory / SUSPECTS).unlink()
+    return state
+
+
 def check(volume: Volume) -> None:
-    """Examine the reported entries again, and finish a pass. Raises OSError."""
+    """Examine the reported entries again, and finish a pass. Raises OSError.
+
+    If a backup has found differences, a pass that is not due is omitted.
+    """
     began = time.monotonic()
     state = check_state.load(volume.directory)
     with ExitStack() as stack:
@@ -319,7 +343,11 @@ def check(volume: Volume) -> None:
         reported = [Path(os.fsdecode(each)) for each in state.differing]
         state = replace(state, differing=_listed((), comparison.resolve(reported)))
         check_state.save(volume.directory, state)
+        state = _resolve_suspects(comparison, volume.directory, state)
+        if state.has_suspects and not state.is_pass_due(time.time()):
+            return
         for position, suspects in _batches(comparison, volume.directory / "brick", state.position):
+            state = _resolve_suspects(comparison, volume.directory, state)
             differing = _listed(state.differing, comparison.resolve(suspects))
             state = replace(state, due_at=time.time(), position=position, differing=differing)
             check_state.save(volume.directory, state)

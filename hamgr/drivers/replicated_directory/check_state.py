@@ -15,6 +15,8 @@ from hamgr.model.errors import Finding
 DAY_S = 86_400
 PAUSE_MAX_S = 7 * DAY_S
 _FILE = "check.json"
+SUSPECTS = "suspects"
+"""The name of a file beside a brick with the paths that a backup has found to differ."""
 
 
 class ComparisonState(Struct, frozen=True, kw_only=True):
@@ -28,9 +30,15 @@ class ComparisonState(Struct, frozen=True, kw_only=True):
     """The relative paths of the first entries that could not be repaired."""
     has_outvoted: bool = False
     """Replaced content awaits the administrator. `load` takes this from the disk."""
+    has_suspects: bool = False
+    """The file SUSPECTS exists. `load` takes this from the disk."""
 
     def is_due(self, now: float) -> bool:
-        """Return whether the check should be running. A clock that was set back makes it due."""
+        """Return whether the check should be running."""
+        return self.has_suspects or self.is_pass_due(now)
+
+    def is_pass_due(self, now: float) -> bool:
+        """Return whether all entries must be compared. A clock that was set back makes that due."""
         return not now < self.due_at <= now + PAUSE_MAX_S
 
     def finding(self, volume: Volume, now: float) -> Finding | None:
@@ -58,7 +66,11 @@ class ComparisonState(Struct, frozen=True, kw_only=True):
 
 def load(directory: Path) -> ComparisonState:
     """Return the state in `Volume.directory`. A new copy is due in a day, and an unreadable now."""
-    return replace(_stored_state(directory), has_outvoted=os.path.exists(directory / OUTVOTED))
+    return replace(
+        _stored_state(directory),
+        has_outvoted=os.path.exists(directory / OUTVOTED),
+        has_suspects=os.path.exists(directory / SUSPECTS),
+    )
 
 
 def _stored_state(directory: Path) -> ComparisonState:

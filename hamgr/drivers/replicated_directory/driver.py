@@ -783,7 +783,10 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         if arbiter and arbiter.shortage and not state.shortage:
             directory.disk_shortage = Finding(f"on {volume.arbiter}, {arbiter.shortage.cause}")
         directory.unverified_files = state.comparison.finding(volume, time.time())
-        is_due = state.comparison.is_due(time.time()) and time.monotonic() >= directory.compare_at
+        if not state.comparison.is_due(time.time()):
+            directory.compare_at = 0
+            return
+        is_due = time.monotonic() >= directory.compare_at
         # A node in standby may have no mount, and then cannot tell whether all copies work.
         is_due &= not (directory.warning and self._marker(directory.service).exists())
         is_due &= bool(directory.outcome and directory.outcome.is_running)

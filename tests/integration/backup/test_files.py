@@ -25,6 +25,7 @@ from hamgr.model.retention import ACCEPT_DELETION, DAY_S
 from tests.integration.backup import saved_files
 from tests.integration.backup.saved_files import clock_ahead, contents, restored, write
 from tests.support.file_backups import USER, SavedApplication, reports_shrinkage
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 own = saved_files.own
@@ -46,6 +47,20 @@ def test_a_restore_has_each_file_as_it_was_between_two_backups(own: SavedApplica
     assert [own.repository().version(each) for each in (at, None)] == ["1.0", "2.0"]
     with pytest.raises(AppError):
         own.repository().point(at - 3600)
+
+
+@known_limitation("L497")
+def test_a_restore_keeps_links(own: SavedApplication, tmp_path: Path) -> None:
+    write(own, **{"file\udcff": "content"})
+    (own.uploads / "symbolic").symlink_to("file\udcff")
+    (own.uploads / "hard").hardlink_to(own.uploads / "file\udcff")
+    own.back_up(CREATE)
+    source = own.repository()
+    source.restore(source.point(None), tmp_path / "restored")
+    uploads = tmp_path / "restored/uploads"
+    assert (uploads / "hard").read_text() == "content"
+    expect(os.readlink(uploads / "symbolic") == "file\udcff", "the link has its target")
+    expect((uploads / "hard").samefile(uploads / "file\udcff"), "the names share one file")
 
 
 def test_backups_continue_when_the_only_plugin_is_uninstalled(own: SavedApplication) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,10 +15,14 @@ from hamgr.app.node import backup, change_detection, hard_links, repository
 from hamgr.app.node.backup import CREATE
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
-from hamgr.drivers.replicated_directory import local_copy
+from hamgr.drivers.replicated_directory import check, check_state, local_copy
 from tests.integration.files.joined import as_joined
 from tests.integration.files.loopback import PATH, LoopbackNode, running_volume, shell
+from tests.integration.install.nodes import wait_for
+from tests.soak.background import repeating
 from tests.support.file_backups import SavedApplication
+from tests.support.file_trees import change
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -96,6 +101,112 @@ def test_copy_that_has_missed_a_write_is_not_saved(volume: SavedVolume) -> None:
         assert volume.latest() == ("n3", {"file": "first"})
         volume.back_up(n3)
         assert volume.latest() == ("", {"file": "second"})
+
+
+def repair(node: LoopbackNode) -> check_state.ComparisonState:
+    """Do what the agent does when a backup has found differences."""
+    assert check_state.load(node.directory).is_due(time.time())
+    with node.entered() as described:
+        check.check(described)
+    state = check_state.load(node.directory)
+    assert not state.is_due(time.time())
+    return state
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param("echo WRONG >$(ls tree/a*); rm tree/lost", marks=pytest.mark.affected),
+        pytest.param("printf WRONG >$(ls tree/a*)", marks=pytest.mark.nightly),
+        pytest.param("printf x | dd of=large bs=1 seek=999999", marks=pytest.mark.nightly),
+        pytest.param("rm tree/lost", marks=pytest.mark.nightly),
+        pytest.param("rm -r tree", marks=pytest.mark.nightly),
+    ],
+    ids=["both", "garbled-name", "last-block", "lost-file", "lost-tree"],
+)
+def test_copy_that_its_disk_has_damaged_is_repaired_and_not_saved(
+    volume: SavedVolume, damage: str
+) -> None:
+    n1 = volume.nodes[0]
+    expected = {"a\udcff": "right", "lost": "kept", "large": "a" * 1_000_000}
+    (volume.uploads / "tree").mkdir()
+    for name, text in expected.items():
+        (volume.uploads / ("" if name == "large" else "tree") / name).write_text(text)
+    for node in volume.nodes:
+        node.start("heal")
+    volume.back_up(n1, CREATE)
+    assert not check_state.load(n1.directory).is_due(time.time())
+
+    change(n1.brick / "uploads", damage)
+    with pytest.raises(local_copy.OutdatedCopy):
+        volume.back_up(n1)
+    assert volume.latest() == ("n1", expected)
+
+    assert not repair(n1).differing
+    wait_for(lambda: not any(node.backlog() for node in volume.nodes), "the healing")
+    (volume.uploads / "new").write_text("new")
+    volume.back_up(n1)
+    assert volume.latest() == ("n1", expected | {"new": "new"})
+
+
+@pytest.mark.nightly
+def test_first_backup_is_compared_and_only_its_own_copy_can_prevent_it(volume: SavedVolume) -> None:
+    n1, n2, _ = volume.nodes
+    (volume.uploads / "file").write_text("right")
+    wait_for(lambda: not any(os.getxattr(n1.brick / "uploads/file", "trusted.afr.dirty")), "idle")
+    (n1.brick / "uploads/file").write_text("wrong")
+    with pytest.raises(local_copy.OutdatedCopy):
+        volume.back_up(n1, CREATE)
+    assert not volume.saved.repository().part(repository.FILES)
+    volume.back_up(n2)
+    assert volume.latest() == ("n2", {"file": "right"})
+
+
+@pytest.mark.nightly
+def test_changing_files_and_an_absent_node_do_not_prevent_backups(volume: SavedVolume) -> None:
+    n1, n2, n3 = volume.nodes
+    uploads = n3.mount / "uploads"
+
+    def work() -> None:
+        (uploads / "rewritten").write_text(os.urandom(150_000).hex())
+        (uploads / "lock").touch()
+        (uploads / "new").write_text(os.urandom(100).hex())
+        (uploads / "new").rename(uploads / "replaced")
+        (uploads / "lock").unlink()
+
+    with repeating(work, 0):
+        for _ in range(5):
+            volume.back_up(n1, CREATE)
+    n2.kill("brick")
+    (uploads / "last").write_text("last")
+    volume.back_up(n1)
+    assert volume.latest()[0] == "n1"
+    assert not check_state.load(n1.directory).is_due(time.time())
+
+
+@pytest.mark.nightly
+@known_limitation("L495")
+def test_difference_between_two_servers_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The witness has no contents, but it knows the names."""
+    monkeypatch.setattr(repository, "CACHE", tmp_path / "cache")
+    with running_volume(("brick", "heal", "mount"), arbiter="n3") as nodes:
+        n1 = nodes[0]
+        volume = SavedVolume(nodes, tmp_path)
+        for name in ("emptied", "lost"):
+            (volume.uploads / name).write_text("right")
+        volume.back_up(n1, CREATE)
+        (n1.brick / "uploads/lost").unlink()
+        with pytest.raises(local_copy.OutdatedCopy):
+            volume.back_up(n1)
+        assert not repair(n1).differing
+        wait_for(lambda: not any(node.backlog() for node in nodes), "the healing")
+
+        (n1.brick / "uploads/emptied").write_text("")
+        volume.back_up(n1)
+        assert repair(n1).differing == (b"uploads/emptied",)
+        expect(volume.latest()[1]["emptied"] == "right", "the backup has the intact content")
 
 
 @pytest.mark.nightly

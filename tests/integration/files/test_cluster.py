@@ -98,6 +98,29 @@ def test_overdue_comparison_is_reported_and_then_repairs_a_copy(app: App) -> Non
     wait_for(lambda: (damaged.read_bytes(), missing.read_bytes()) == expected, "the repair")
 
 
+def test_backup_has_a_damaged_copy_repaired_before_it_counts(app: App) -> None:
+    node = app.holder("backup")
+    names = ("old/9/9", "old/10/10")
+    damaged, missing = (node.file(adopted.BRICK_UPLOADS) / name for name in names)
+    node.run("hamgr job run crm-backup/files", 600)
+    damaged.write_bytes(b"damage")
+    missing.unlink()
+    node.attempt("hamgr job run crm-backup/files", 600)
+    restic = f"restic -r {adopted.REPOSITORY}/application -p /etc/hamgr/crm-backup.key --no-cache"
+
+    def assert_saved() -> None:
+        for name in names:
+            dump = f"{restic} dump --no-lock --tag part=files latest /uploads/{name}"
+            node.run(f"{dump} | cmp - {adopted.BRICK_UPLOADS}/{name}")
+
+    wait_problem(app, "files_unverified")
+    wait_for(lambda: missing.exists() and damaged.read_bytes() != b"damage", "the repair")
+    assert [damaged.read_bytes(), missing.read_bytes()] == [adopted.OLD_FILES[n] for n in names]
+    assert_saved()
+    node.run(f"rm -r {adopted.BRICK}/../outvoted; hamgr job run crm-backup/files", 600)
+    assert_saved()
+
+
 def test_disk_is_reported_before_it_refuses_uploads(app: App) -> None:
     node = app.cluster.site.nodes[2]
     free, total, size = map(int, node.run(f"stat -fc '%f %b %S' {adopted.BRICK}").split())
