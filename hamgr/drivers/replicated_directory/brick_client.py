@@ -33,6 +33,7 @@ _THREADS = 16
 """While a node is down, the index lists each changed file, and each costs two round trips."""
 _ID_BYTES = 16
 _MARK_BYTES = 12
+_PAGE_BYTES = 4096
 _READ_BYTES = 1 << 18
 _STAT_BYTES_MAX = 512
 _NAME_OFFSET = 19
@@ -172,15 +173,16 @@ class BrickClient:
         """Yield the names in a directory. This is faster than `entries`."""
         return (name for name, _ in self._listing(directory.bytes, None))
 
-    def content(self, file: uuid.UUID) -> Iterator[bytes]:
-        """Yield the content of a regular file in blocks."""
-        block = ctypes.create_string_buffer(_READ_BYTES)
+    def content(self, file: uuid.UUID, expected_bytes: int) -> Iterator[bytes]:
+        """Yield the whole content of a regular file. `expected_bytes` only sizes the blocks."""
+        block_bytes = min(expected_bytes + _PAGE_BYTES, _READ_BYTES)
+        block = ctypes.create_string_buffer(block_bytes)
         with self._opened(file.bytes) as handle:
             read = partial(self._number, "glfs_h_anonymous_read", self._volume, handle, block)
-            for offset in count(0, _READ_BYTES):
-                size = read(c_size_t(_READ_BYTES), c_int64(offset), kind=c_ssize_t)
+            for offset in count(0, block_bytes):
+                size = read(c_size_t(block_bytes), c_int64(offset), kind=c_ssize_t)
                 yield ctypes.string_at(block, size)
-                if size < _READ_BYTES:
+                if size < block_bytes:
                     return
 
     def _entry(self, copy: str, file: uuid.UUID) -> BacklogEntry | None:

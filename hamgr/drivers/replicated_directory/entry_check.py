@@ -23,6 +23,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -37,6 +38,7 @@ _SETTLE_S = 2.0
 """The pause between two readings. A write in progress has reached another copy by then."""
 _THREADS = 8
 _BATCH = 1000
+_BLOCK_BYTES = 1 << 16
 _LOST_MAX = 10_000
 """The most missing names that one run reports for a directory. This limits the memory."""
 
@@ -98,9 +100,10 @@ class _Comparison:
 
     def _other_content(self, path: Path, entry: int, file: uuid.UUID) -> list[_Difference]:
         with open(os.open(path_of(entry), os.O_RDONLY | os.O_NOATIME), "rb", buffering=0) as local:
-            own = hashlib.file_digest(local, "sha256").digest()
+            own = _digest(iter(partial(local.read, _BLOCK_BYTES), b""))
+            size = local.tell()
         digests = []
-        for digest in _answers(self._servers, lambda each: _digest(each.content(file))):
+        for digest in _answers(self._servers, lambda each: _digest(each.content(file, size))):
             if digest == own:
                 return []
             digests.append(digest)
