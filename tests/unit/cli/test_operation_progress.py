@@ -46,6 +46,12 @@ def test_remaining_time_follows_the_recent_rate(done_at, remaining_s):
     assert estimates[-1].remaining_s == remaining_s
 
 
+def test_few_bytes_of_a_preparation_give_no_estimate():
+    estimator = ProgressEstimator("bytes", iter((0, 10, 20)).__next__)
+    estimates = [estimator.update(done, 10**9).remaining_s for done in (0, 100, 10**8)]
+    assert estimates == [None, None, 180]
+
+
 def test_percentage_of_pgbackrest_becomes_an_amount():
     seen = []
     on_line = percentage("restoring", lambda text, measured=None: seen.append(measured), 1000)
