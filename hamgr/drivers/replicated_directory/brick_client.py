@@ -255,8 +255,10 @@ class BrickClient:
         return OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), self.name)
 
 
-def connect_all(own: BrickClient, others: Sequence[BrickClient]) -> list[BrickClient]:
-    """Return the bricks that answer.
+def connect_all(
+    own: BrickClient, others: Sequence[BrickClient], last_s: float = _CONNECT_S
+) -> list[BrickClient]:
+    """Return the bricks that answer. Once two have, the last gets `last_s` seconds.
 
     They are connected in parallel, so that a node without power costs little time.
     """
@@ -275,7 +277,7 @@ def connect_all(own: BrickClient, others: Sequence[BrickClient]) -> list[BrickCl
     with suppress(queue.Empty):
         for _ in (own, *others):
             suffices = own in found and len(found) > 1
-            if brick := results.get(timeout=_LAST_CONNECT_S if suffices else _CONNECT_S):
+            if brick := results.get(timeout=last_s if suffices else _CONNECT_S):
                 found.append(brick)
     return found
 
@@ -283,7 +285,7 @@ def connect_all(own: BrickClient, others: Sequence[BrickClient]) -> list[BrickCl
 def _ask(directory: str, *volfiles: str) -> str:
     try:
         own, *others = (BrickClient(Path(each)) for each in volfiles)
-        answering = connect_all(own, others)
+        answering = connect_all(own, others, _LAST_CONNECT_S)
         # Require the local brick to run: until it starts, the others may not have marked what it
         # has lost by a return to a snapshot (see `copies`).
         if own not in answering:

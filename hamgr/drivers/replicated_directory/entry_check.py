@@ -173,6 +173,7 @@ def _digest(blocks: Iterable[bytes]) -> bytes:
 
 def _compare(directory: str, copies: str, *volfiles: str) -> Verdict:
     own, *others = (BrickClient(Path(each)) for each in volfiles)
+    # Give a slow third brick the full time, because without its vote a damaged file would count.
     answering = brick_client.connect_all(own, others)
     servers = [each for each in others[: int(copies)] if each in answering]
     others = [each for each in others if each in answering]
