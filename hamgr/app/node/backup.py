@@ -19,12 +19,11 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import IO
 from urllib.parse import quote
 
 from msgspec import DecodeError, Struct, json
@@ -43,7 +42,9 @@ from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import bundle, files
 from hamgr.app.node import repository as stored
 from hamgr.app.node.applied import await_mount
+from hamgr.app.node.backup_output import BackupOutput, BackupSummary
 from hamgr.app.node.change_detection import changed_paths, needs_one_scan, prepare_detection
+from hamgr.app.node.garbled_names import OriginalNames
 from hamgr.app.node.orders import TaskContext, run_order, running_operation
 from hamgr.app.node.progress import ProgressSink, TaskMeter, show
 from hamgr.app.node.repository import (
@@ -96,7 +97,6 @@ _REPACK = "--max-repack-size=1G"
 """Limits how much data restic rewrites when it removes snapshots, because the next backup has to
 wait until the removal has ended."""
 _STATUS_EACH_SECOND = ("env", "RESTIC_PROGRESS_FPS=1")
-_TAIL_BYTES = 1 << 16
 _OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
 """A command prefix that gives restic its own mount namespace. With slave propagation, a file system
 that the node unmounts is unmounted there too. Otherwise a running backup would keep its device
@@ -132,25 +132,6 @@ class BackupOptions(Struct, frozen=True, kw_only=True):
             allows_empty=ALLOW_EMPTY in arguments or ACCEPT_DELETION in arguments,
             accepts_deletion=ACCEPT_DELETION in arguments,
         )
-
-
-class _Status(Struct):
-    bytes_done: int = 0
-    total_bytes: int = 0
-
-
-class _Summary(Struct):
-    snapshot_id: str
-    files_new: int = 0
-    files_changed: int = 0
-    files_unmodified: int = 0
-    total_files_processed: int = 0
-    dirs_new: int = 0
-    dirs_changed: int = 0
-
-    @property
-    def equals_parent(self) -> bool:
-        return not (self.files_new or self.files_changed or self.dirs_new or self.dirs_changed)
 
 
 class _Error(Struct):
@@ -345,9 +326,9 @@ class AppBackupRun:
     def _save_content(self, command: list[str], content: bytes) -> None:
         began = time.time()
         output = self._restic.run(*command, "--stdin", stdin=content)
-        self._note_snapshot(command, began, decoded(output.strip().split("\n")[-1], _Summary))
+        self._note_snapshot(command, began, decoded(output.strip().split("\n")[-1], BackupSummary))
 
-    def _note_snapshot(self, command: list[str], began: float, summary: _Summary) -> None:
+    def _note_snapshot(self, command: list[str], began: float, summary: BackupSummary) -> None:
         """Add a new snapshot to the list in memory, so that restic need not list them all again."""
         tags = tuple(each.removeprefix("--tag=") for each in command if each.startswith("--tag="))
         at = datetime.fromtimestamp(began, UTC)
@@ -473,19 +454,19 @@ class AppBackupRun:
             source=source.copy_id,
             unchecked=detection.unchecked,
         )
-        summary = self._read(source, [*command, *detection.options], names)
-        if source.is_local and not last:
-            show("comparing the files with the other copies")
-        changed = changed_paths(self._repository, last, summary.snapshot_id, top)
-        try:
-            source.verify(() if detection.parent is last and summary.equals_parent else changed)
-        except OutdatedCopy:
-            # The local copy fell behind during the scan, or its disk has damaged a file, so discard
-            # the snapshot. A failure to do so is harmless: restores ignore an unverified snapshot,
-            # and `remove_obsolete` deletes it later.
-            with suppress(ResticError):
-                self._restic.run("forget", "--quiet", summary.snapshot_id)
-            raise
+        with BackupOutput(TaskMeter(self._progress, "bytes")) as output:
+            self._read(source, [*command, *detection.options], names, output)
+            summary = output.summary()
+            if source.is_local and not last:
+                show("comparing the files with the other copies")
+            # restic reports the changes since the parent. If another copy has made a snapshot since
+            # then, compare with that one, or a file that this copy has lost meanwhile would not be
+            # missed. That reads the list of all files again, but users never wait for it.
+            if detection.parent is last:
+                changed = output.changed_paths()
+            else:
+                changed = changed_paths(self._repository, last, summary.snapshot_id)
+            self._verify(source, summary.snapshot_id, changed)
         self._note_snapshot(command, began, summary)
         if source.is_local:
             short_id = summary.snapshot_id[:8]
@@ -497,26 +478,37 @@ class AppBackupRun:
             f"{summary.files_new + summary.files_changed} are new or changed"
         )
 
-    def _read(self, source: CurrentFiles, command: list[str], names: list[str]) -> _Summary:
+    def _read(
+        self, source: CurrentFiles, command: list[str], names: list[str], output: BackupOutput
+    ) -> None:
         top = source.directory
-        if self._progress:
-            command.remove("--quiet")
+        command[command.index("--quiet")] = "-vv"
         command += [f"--exclude={top / path}" for path in self._app.shared_caches]
         script = _AS_MOUNT + _WITHOUT_LINKS if source.is_local else _WITHOUT_LINKS
         confined = (*_OWN_MOUNTS, "sh", "-c", script, str(top), *_WITHOUT_TRUSTED)
-        meter = TaskMeter(self._progress, "bytes")
-        with open(os.memfd_create("output"), "w+b") as output:
-            with meter.polling(lambda: _saved_bytes(output)):
-                self._restic.run(
-                    *command,
-                    "--",
-                    *names,
-                    prefix=(*_STATUS_EACH_SECOND, *confined),
-                    stdout=output,
-                    timeout_s=None,
-                    on_error=partial(_refuse_incomplete, source),
-                )
-            return decoded(_last_message(output, "summary"), _Summary)
+        with output.pipe() as stdout:
+            self._restic.run(
+                *command,
+                "--",
+                *names,
+                prefix=(*_STATUS_EACH_SECOND, *confined),
+                stdout=stdout,
+                timeout_s=None,
+                on_error=partial(_refuse_incomplete, source),
+            )
+
+    def _verify(self, source: CurrentFiles, snapshot_id: str, changed: Iterable[Path]) -> None:
+        """Have the other copies confirm a new snapshot. `changed` has the paths from restic."""
+        names = OriginalNames(source.directory)
+        try:
+            source.verify(path for shown in changed for path in names.paths(shown))
+        except OutdatedCopy:
+            # The local copy fell behind during the scan, or its disk has damaged a file, so discard
+            # the snapshot. A failure to do so is harmless: restores ignore an unverified snapshot,
+            # and `remove_obsolete` deletes it later.
+            with suppress(ResticError):
+                self._restic.run("forget", "--quiet", snapshot_id)
+            raise
 
     def _used_directories(self) -> set[str]:
         """Return the directories that are not empty."""
@@ -534,7 +526,7 @@ class AppBackupRun:
                 used.update([name] if next(entries, None) else [])
         return used
 
-    def _note_growth(self, parent: ResticSnapshot | None, new: _Summary) -> None:
+    def _note_growth(self, parent: ResticSnapshot | None, new: BackupSummary) -> None:
         old = self._growth
         is_next = parent is not None and parent.id[:8] == old.last
         has_only_added = is_next and (new.files_changed, new.files_unmodified) == (0, old.files)
@@ -630,21 +622,6 @@ class AppBackupRun:
         if (is_due and expired) or len(redundant) > REDUNDANT_MAX:
             removed = {each.id for each in (*expired, *redundant)}
             self._restic.remove(sorted(removed | self._repository.unused_after(removed)), _REPACK)
-
-
-def _last_message(output: IO[bytes], kind: str) -> str:
-    """Return the last JSON line of the type `kind` in restic's output, or "".
-
-    Reads with pread, so as not to move the file offset at which restic may still be writing.
-    """
-    start = max(0, os.fstat(output.fileno()).st_size - _TAIL_BYTES)
-    lines = os.pread(output.fileno(), _TAIL_BYTES, start).decode(errors="replace").split("\n")
-    return next((line for line in reversed(lines) if f'"message_type":"{kind}"' in line), "")
-
-
-def _saved_bytes(output: IO[bytes]) -> tuple[int, int]:
-    status = decoded(_last_message(output, "status"), _Status)
-    return status.bytes_done, status.total_bytes
 
 
 def _refuse_incomplete(source: CurrentFiles, line: str) -> None:

@@ -20,7 +20,6 @@ from pathlib import Path
 
 from hamgr.adapters.restic import ResticError, ResticSnapshot
 from hamgr.app.node.file_walk import WalkedFile, walk_subdirectory
-from hamgr.app.node.garbled_names import OriginalNames
 from hamgr.app.node.repository import AppRepository
 from hamgr.drivers.replicated_directory.local_copy import CurrentFiles
 
@@ -67,22 +66,20 @@ def needs_one_scan(snapshots: Sequence[ResticSnapshot], source: CurrentFiles) ->
 
 
 def changed_paths(
-    repository: AppRepository, last: ResticSnapshot | None, new: str, top: Path
+    repository: AppRepository, last: ResticSnapshot | None, new: str
 ) -> Iterator[Path]:
-    """Yield what the snapshot `new` of the directory `top` has changed since the snapshot `last`.
+    """Yield what the snapshot `new` has changed since the snapshot `last`. Raises ResticError.
 
     These are the new and modified entries, and the directories from which one has disappeared. The
-    paths are relative. Raises ResticError or OSError.
+    paths are relative, and can be garbled (see `garbled_names`).
     """
-    names = OriginalNames(top)
     if last:
         # Continue below if the earlier snapshot is damaged, which must not prevent new ones.
         with suppress(ResticError):
-            for path in _changed_since(repository, last, new):
-                yield from names.paths(path)
+            yield from _changed_since(repository, last, new)
             return
     for entry in repository.entries(new):
-        yield from names.paths(Path(entry.path[1:]))
+        yield Path(entry.path[1:])
 
 
 def _changed_since(repository: AppRepository, last: ResticSnapshot, new: str) -> Iterator[Path]:

@@ -114,7 +114,7 @@ class _Comparison:
 
     def _lost_names(self, path: Path, entry: int, directory: uuid.UUID) -> list[_Difference]:
         def is_lost(name: str) -> bool:
-            return not os.path.lexists(path_of(entry) / name)
+            return not os.access(name, os.F_OK, dir_fd=entry, follow_symlinks=False)
 
         def lost_entries(other: BrickClient) -> dict[str, int]:
             lost = (each for each in other.entries(directory) if is_lost(each[0]))

@@ -6,13 +6,13 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from hamgr.app.node import backup, change_detection, hard_links, repository
 from hamgr.app.node.backup import CREATE
+from hamgr.app.node.backup_output import BackupOutput, BackupSummary
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
 from hamgr.drivers.replicated_directory import check, check_state, local_copy
@@ -64,17 +64,22 @@ def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SavedVol
 
 @contextmanager
 def recorded_scans() -> Iterator[list[int]]:
-    """Yield a list that gets the number of files that each scan has read. hamgr must not walk."""
-    scans = []
-    read = backup.AppBackupRun._read
+    """Yield a list that gets the number of files that each scan has read.
 
-    def recorded(*arguments: Any) -> Any:
-        summary = read(*arguments)
+    hamgr must list neither the directory nor a snapshot.
+    """
+    scans = []
+    summary_of = BackupOutput.summary
+
+    def recorded(output: BackupOutput) -> BackupSummary:
+        summary = summary_of(output)
         scans.append(summary.total_files_processed - summary.files_unmodified)
         return summary
 
     with (
-        patch.object(backup.AppBackupRun, "_read", recorded),
+        patch.object(BackupOutput, "summary", recorded),
+        patch.object(repository.AppRepository, "changes", side_effect=AssertionError),
+        patch.object(repository.AppRepository, "entries", side_effect=AssertionError),
         patch.object(change_detection, "walk_subdirectory", side_effect=AssertionError),
     ):
         yield scans
@@ -160,6 +165,19 @@ def test_first_backup_is_compared_and_only_its_own_copy_can_prevent_it(volume: S
     assert not volume.saved.repository().part(repository.FILES)
     volume.back_up(n2)
     assert volume.latest() == ("n2", {"file": "right"})
+
+
+@pytest.mark.nightly
+def test_loss_of_a_file_that_only_another_copy_has_saved_is_noticed(volume: SavedVolume) -> None:
+    n1, n2, _ = volume.nodes
+    (volume.uploads / "old").write_text("old")
+    volume.back_up(n1, CREATE)
+    (volume.uploads / "new").write_text("new")
+    volume.back_up(n2)
+    (n1.brick / "uploads/new").unlink()
+    with pytest.raises(local_copy.OutdatedCopy):
+        volume.back_up(n1)
+    assert volume.latest() == ("n2", {"old": "old", "new": "new"})
 
 
 @pytest.mark.nightly
