@@ -37,6 +37,8 @@ RESTORE_TTL: Duration = 300 * SECOND
 """How long a restore waits for its bootstrap while no member's shutdown advances (M27)."""
 COPY_EXPECTED_FOR: Duration = 10 * SECOND
 """How long a founder with restored data waits for a copy after the last peer has stopped (M29)."""
+FOUNDER_FIRST_FOR: Duration = 5 * SECOND
+"""How long the first copy of restored data lets the founder become the primary (M29)."""
 RETRY = RetryPolicy(SECOND, 30 * SECOND)
 """Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
 TURN_AFTER: Duration = 5 * SECOND
@@ -405,6 +407,7 @@ class SelfElectingMember:
         """The caller should remove the mark that `BootstrapObservation.awaits_copy` shows (M29)."""
         # A new process has no reports yet, and must not conclude that no peer runs.
         self._peer_wanted_at = now
+        self._working_since = now
         # An earlier process of this member may have given a consent. If this one joined a group at
         # once, the founder could use that consent to form a second group.
         self._bound_to = ""
@@ -599,6 +602,11 @@ class SelfElectingMember:
         is_usable = is_usable and not server.awaits_copy
         is_usable = is_usable and not (self._is_behind(now) or self.keeper.is_unverified)
         peers = self.peers(now)
+        # The founder of a restore learns of this copy a moment later than the local agent. Wait for
+        # it, or the primary would move here, and users would also wait for its jobs to move.
+        is_new = not is_primary and now - self._working_since < FOUNDER_FIRST_FOR
+        if is_new and any(peer.server.awaits_copy for peer in peers.values()):
+            is_usable = False
         if is_usable and not (self._foreign(peers) or _differs(self.report, peers.values())):
             return int(is_primary), None
         return -1, self.report.problem or f"the database is {display_state(self.report)}"
@@ -662,6 +670,8 @@ class SelfElectingMember:
         """End the wait if a peer has the restored data, or none is going to copy it (M29)."""
         if any(peer.is_wanted for peer in peers.values()):
             self._peer_wanted_at = now
+        if self.report.server.phase not in WORKING:
+            self._working_since = now
         has_copy = any(peer.server.phase in WORKING for peer in peers.values())
         is_alone = now - self._peer_wanted_at >= COPY_EXPECTED_FOR
         self.may_end_wait = self.report.server.awaits_copy and (has_copy or is_alone)

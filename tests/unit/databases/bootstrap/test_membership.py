@@ -213,6 +213,22 @@ def test_restored_founder_may_write_after_a_copy_or_if_none_is_coming(phase, is_
     assert is_eligible[-1] == may_write
 
 
+@pytest.mark.parametrize("founder_waits", [True, False])
+def test_first_copy_leaves_the_role_to_the_founder_for_a_short_time(founder_waits):
+    copy = SelfElectingMember("n2", ("n1", "n2", "n3"), "run", 0)
+    founder = report("n1", ServerPhase.REPLICA, "g:1-3")
+    founder = replace(founder, server=replace(founder.server, awaits_copy=founder_waits))
+    is_eligible = []
+    for second in range(60):
+        phase = ServerPhase.RECOVERING if second < 30 else ServerPhase.REPLICA
+        copy.observe(report("n2", phase, "g:1-3").server)
+        copy.receive(founder, second * SECOND)
+        copy.decide(second * SECOND)
+        is_eligible.append(copy.score(second * SECOND)[0] >= 0)
+    assert is_eligible[30] is not founder_waits
+    assert all(is_eligible[40:])
+
+
 def simulate(seed):
     model = Model(seed)
     model.run(200, faults=True)
