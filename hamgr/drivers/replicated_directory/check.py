@@ -38,7 +38,7 @@ from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE, MARK_PREFIX
 from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of, read_paths
 from hamgr.drivers.replicated_directory.check_state import DAY_S, PAUSE_MAX_S, SUSPECTS
-from hamgr.drivers.replicated_directory.outvoted import keep_content
+from hamgr.drivers.replicated_directory.outvoted import is_outvoted, keep_content
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
 from hamgr.waiting import wait_while
@@ -273,8 +273,8 @@ def _agree(readings: Sequence[_EntryReading]) -> bool:
 
 
 def _is_outvoted(node: NodeName, readings: _Readings) -> bool:
-    others = [reading for host, reading in readings.items() if host != node]
-    return _agree(others) and readings[node].content != others[0].content
+    others = [reading.content for host, reading in readings.items() if host != node]
+    return others[0].is_readable and is_outvoted(readings[node].content, others)
 
 
 def _content_after(error: OSError) -> _EntryContent:

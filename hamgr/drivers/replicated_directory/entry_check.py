@@ -32,6 +32,7 @@ from hamgr.drivers.replicated_directory import brick_client
 from hamgr.drivers.replicated_directory.brick_client import BrickClient
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE, MARK_PREFIX
 from hamgr.drivers.replicated_directory.brick_walk import opened, path_of, read_paths, write_paths
+from hamgr.drivers.replicated_directory.outvoted import is_outvoted
 
 _T = TypeVar("_T")
 _SETTLE_S = 2.0
@@ -110,7 +111,7 @@ class _Comparison:
         if not digests or _is_being_written(entry):
             return []
         evidence = (own, *digests, os.fstat(entry).st_ctime_ns)
-        return [_Difference(path, path, _verdict(digests), evidence)]
+        return [_Difference(path, path, _verdict(own, digests), evidence)]
 
     def _lost_names(self, path: Path, entry: int, directory: uuid.UUID) -> list[_Difference]:
         def is_lost(name: str) -> bool:
@@ -128,16 +129,15 @@ class _Comparison:
         lists = [*_answers(self._others, lost_entries)]
         inodes = {name: [each.get(name) for each in lists] for name in (lists[0] if lists else ())}
         return [
-            _Difference(path, path / name, _verdict(found), tuple(found))
+            _Difference(path, path / name, _verdict(None, found), tuple(found))
             for name, found in inodes.items()
             if None not in found
         ]
 
 
-def _verdict(answers: Sequence[object]) -> Verdict:
+def _verdict(own: object, answers: Sequence[object]) -> Verdict:
     """Judge an entry by the other copies' answers, of which none equals the local one."""
-    is_majority = len(answers) > 1 and answers[0] == answers[1]
-    return Verdict.OUTVOTED if is_majority else Verdict.UNDECIDED
+    return Verdict.OUTVOTED if is_outvoted(own, answers) else Verdict.UNDECIDED
 
 
 def _answers(bricks: Iterable[BrickClient], ask: Callable[[BrickClient], _T]) -> Iterator[_T]:

@@ -7,6 +7,7 @@ any other. The outvoted content is then the only good one, so only the administr
 import hashlib
 import os
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 from hamgr import files
@@ -15,6 +16,11 @@ from hamgr.drivers.replicated_directory.volume import LOW_PERCENT, OUTVOTED
 
 FILES_MAX = 1000
 BYTES_MAX = 4 << 30
+
+
+def is_outvoted(own: object, others: Sequence[object]) -> bool:
+    """Return whether at least two other copies have answered, all alike and unlike one's own."""
+    return len(others) > 1 and all(each == others[0] != own for each in others)
 
 
 def keep_content(directory: Path, source: Path, path: Path, digest: bytes) -> Path:
