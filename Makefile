@@ -27,6 +27,7 @@ HOURS ?= 0
 SCENARIOS ?=
 ROWS ?=
 APPS ?=
+APP ?= odoo
 SIZE ?= small
 RUNS ?= 0
 BENCH ?=
@@ -50,7 +51,7 @@ export RELEASE ?=
 
 .PHONY: help environment demo demo-vip demo-lab demo-vip-lab demo-simulated check check-models format docs deb audit \
 	release sign-release test-installation test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
-	fence-soak crm-soak bench bench-plots app-bench crm-bench users-bench database-bench web-bench balancer-bench clean
+	fence-soak crm-soak app-soak bench bench-plots app-bench crm-bench users-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -185,6 +186,10 @@ fence-soak: $(VENV) ## inject FAULTS=100 random faults into a lab with fencing (
 crm-soak: $(VENV) ## inject FAULTS=100 random faults into the CRM example, or DATABASE=mysql (needs root)
 	@.ci/setup --suites $(DATABASE:crm=drills)
 	@$(BIN)/python -m tests.soak --database $(DATABASE) --mode $(MODE) --faults $(FAULTS) --seed $(SEED) $(SOAK)
+
+app-soak: $(VENV) ## inject FAULTS=100 random faults into APP=odoo with 20 users and backups (needs root)
+	@.ci/setup --suites app-bench
+	@$(BIN)/python -m tests.soak.application --app $(APP) --size $(SIZE) --faults $(FAULTS) --seed $(SEED) $(SOAK)
 
 bench: $(VENV) ## compare with Keepalived and Pacemaker; SCENARIOS=node_crash RUNS=5 for a part (needs root)
 	@.ci/setup --suites bench

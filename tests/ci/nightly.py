@@ -24,7 +24,7 @@ RECORD = ROOT / "build/nightly.json"
 _UNCOMMITTED = "+changes"
 _SOAK_FAULTS = {"crm": 40, "mariadb": 20, "mysql": 20, "mongodb": 20}
 """The CRM's run gives its PostgreSQL every kind of fault."""
-_DEBIAN_13_SUITES = ("install", "mariadb")
+_DEBIAN_13_SUITES = ("acceptance", "install", "mariadb")
 
 
 class Entry(TypedDict):
@@ -53,6 +53,10 @@ def all_suites() -> list[Stage]:
         **{
             f"soak-{name}": f"make crm-soak DATABASE={name} FAULTS={faults} SEED={{seed}}"
             for name, faults in _SOAK_FAULTS.items()
+        },
+        **{
+            f"soak-{name}": f"make app-soak APP={name} FAULTS=30 SEED={{seed}}"
+            for name in ("odoo", "wordpress")
         },
         "soak-fencing": "make fence-soak FAULTS=40 SEED={seed}",
         **{

@@ -4,48 +4,22 @@ import itertools
 import os
 import random
 import time
-from typing import cast
 
 import pytest
 
 from hamgr.drivers.replicated_directory.volume import DATA
 from hamgr.status.codes import ProblemCode
 from tests.integration.app.harness import App
-from tests.integration.app.users import Staff
 from tests.integration.files import adopted
-from tests.integration.files.soak import RECOVERY_S, Copies, wait_uploaded
+from tests.integration.files.soak import NODE_KINDS, RECOVERY_S, inject, wait_uploaded
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.soak import faults, health
-from tests.soak.database import Database
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(4 * 3600)]
 
 FAULTS = int(os.environ.get("HAMGR_SOAK_FAULTS", "30"))
-KINDS = (
-    *("power-cut", "cold-start", "frozen-node", "frozen-agent", "killed-server", "killed-worker"),
-    *("isolation", "partition", "one-way-partition", "full-partition", "interruption-3s"),
-    *("hung-data-disk", "slow-data-disk", "full-data-disk", "failing-data-disk"),
-)
-
-
-def inject(app: App, fault: faults.Fault, staff: Staff) -> None:
-    site = app.cluster.site
-    copies = cast(Database, Copies(site, site.nodes, app.cluster.cleanup))
-    primary = app.holder("db")
-    targets = dict(zip(faults.Target, (primary, *app.cluster.others(primary)), strict=True))
-    undos = []
-    for step in fault.steps:
-        print(f"{time.strftime('%T')} {step.kind} of {targets[step.target]}", flush=True)  # noqa: T201
-        kind = faults.KINDS[step.kind]
-        undos.append(kind.inject(copies, targets[step.target]))
-        time.sleep(kind.onset_s + step.pause_s)
-    if fault.awaits_writes:
-        wait_uploaded(staff)
-    for undo in undos if fault.undo_in_order else reversed(undos):
-        undo()
-        time.sleep(fault.undo_pause_s)
-    site.heal()
+KINDS = (*NODE_KINDS, "hung-data-disk", "slow-data-disk", "full-data-disk", "failing-data-disk")
 
 
 def has_recovered(node: Node) -> bool:
