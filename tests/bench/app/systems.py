@@ -27,6 +27,8 @@ from tests.soak import health
 REPOSITORY = STORAGE / "backups"
 CHANGED_FILES = 100
 _LARGE_DISK_MB = 128 * 1024
+_TIMEOUT_MAX_S = 3600
+"""The most that `hamgr node replace` accepts."""
 
 
 def log(text: str) -> None:
@@ -206,7 +208,7 @@ class Cluster(Server):
     @property
     def patience(self) -> str:
         """The option that a former version needs for much data. The checkout must need none."""
-        return f"--timeout {COMMAND_S}" if self.setup.commit else ""
+        return f"--timeout {_TIMEOUT_MAX_S}" if self.setup.commit else ""
 
     def start(self) -> None:
         if not self.facts or self.facts.get("is_unusable"):
