@@ -68,8 +68,9 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         )
         if self.request.only_tries:
             return
-        yield Step("checking that all nodes are ready for the cutover", self.prepare_cutover)
+        # The replicas are usually still being copied, and the next step waits for them anyway.
         yield Step("preparing the backups, if any", install.create_repository)
+        yield Step("checking that all nodes are ready for the cutover", self.prepare_cutover)
         yield Step(
             "switching over; requests fail until the new installation runs",
             self.stop_old,
