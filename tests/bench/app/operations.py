@@ -111,7 +111,7 @@ def site_recovery(bench: Bench) -> Iterator[Figure]:
     cluster = bench.cluster()
     site = cluster.site
     checksums = cluster.checksums()
-    cluster.run("hamgr app backup; hamgr app backup --list")
+    cluster.run("hamgr app backup")
     passphrase = site.nodes[0].read("/etc/hamgr/crm-backup.key")
     site.power_off()
     for node in site.nodes:
