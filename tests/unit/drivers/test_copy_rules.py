@@ -123,8 +123,8 @@ def repair_violations(module):
     "old, new, violations",
     [
         ("", "", set()),
-        ("_agree(others) and ", "", {"ignores the majority"}),
-        ("first.is_readable and ", "", {"ignores the majority"}),
+        ("content, others)", "content, others[:1] * 2)", {"ignores the majority"}),
+        ("others[0].is_readable and ", "", {"ignores the majority"}),
         ("self._difference(path) == found", "self._difference(path)", {"undoes a write"}),
         ("(path, *path.parents)", "(path,)", {"contradicts a mark"}),
     ],
