@@ -12,11 +12,12 @@ _SHORT_AGES = "q /tmp 1777 root root 5m\nq /var/tmp 1777 root root 5m\n"
 _TRIGGER = """
 logrotate --force /etc/logrotate.conf
 for timer in $(systemctl list-units --type=timer --plain --quiet | cut -d' ' -f1); do
-    case $timer in hamgr*) continue ;; esac
+    case $timer in hamgr* | podman*) continue ;; esac
     systemctl start "$(systemctl show --value --property=Unit "$timer")"
     echo "$timer"
 done
 """
+"""Some images have Podman for other tests. Its update service fails on these nodes."""
 _TRIGGER_S = 600
 
 
