@@ -45,8 +45,10 @@ configuration() {
 
 install_services() {
     require postgresql
-    [[ $EXAMPLE == crm && ! -e /opt/tryton/web/node_modules/tryton-sao ]] || return 0
-    require haproxy nginx pgbouncer npm python3-venv
+    [[ $EXAMPLE == crm ]] || return 0
+    require haproxy nginx pgbouncer
+    [[ ! -e /opt/tryton/web/node_modules/tryton-sao ]] || return 0
+    require npm python3-venv
     python3 -m venv /opt/tryton
     /opt/tryton/bin/pip install -q \
         'trytond-sale-opportunity==8.0.*' 'psycopg[binary,pool]==3.*' 'gunicorn==27.*'

@@ -64,7 +64,8 @@ def all_suites() -> list[Stage]:
             for name in _DEBIAN_13_SUITES
         },
         "debian-13-soak": "make crm-soak DATABASE=postgresql FAULTS=20 SEED={seed} RELEASE=trixie",
-        "vagrant-up": "make test-vagrant",
+        "vagrant-up": "make test-vagrant HAMGR_EXAMPLE=crm",
+        "vagrant-up-postgresql": "make test-vagrant HAMGR_EXAMPLE=postgresql",
     }
     return [Stage(name, command) for name, command in commands.items()]
 

@@ -14,8 +14,9 @@ import psycopg
 
 from hamgr.model.database.backups import DRILL_JOB
 from tests.integration.app.harness import AppCluster, formed_cluster
-from tests.integration.app.products import Tryton
+from tests.integration.app.products import Tryton, TrytonWithFiles
 from tests.integration.app.users import Staff
+from tests.integration.install import images
 from tests.integration.install.nodes import CLIENT_ADDRESS, STORAGE, Node, wait_for
 from tests.integration.postgresql import writer
 from tests.integration.postgresql.writer import Commit, Writer
@@ -164,8 +165,12 @@ def wait_written(client: Writer) -> None:
 
 @contextmanager
 def installed_crm() -> Iterator[Crm]:
-    """Yield the CRM on three nodes, whose databases have a disk of their own."""
-    with formed_cluster(Tryton(), volumes={DATA_VOLUME: _DATA_MB}) as cluster:
+    """Yield the CRM on three nodes, whose databases have a disk of their own.
+
+    The attachments are in the database on Debian 12, and in a replicated directory on Debian 13.
+    """
+    product = Tryton() if images.RELEASE == "bookworm" else TrytonWithFiles()
+    with formed_cluster(product, volumes={DATA_VOLUME: _DATA_MB}) as cluster:
         crm = Crm(cluster)
         crm.install()
         crm.await_drill()

@@ -17,7 +17,7 @@ from hamgr.config.web import WebSettings, parse_listener
 from tests.integration.app import users
 from tests.integration.app.demo_image import PACKAGES
 from tests.integration.app.harness import AppCluster
-from tests.integration.app.products import Tryton
+from tests.integration.app.products import TrytonWithFiles
 from tests.integration.app.users import Staff
 from tests.integration.install import images
 from tests.integration.install.nodes import Node, fresh_nodes
@@ -31,7 +31,7 @@ _STEADY_S = 3.0
 """How long the users work undisturbed before and after an event."""
 
 
-class FullTryton(Tryton):
+class FullTryton(TrytonWithFiles):
     """Tryton with its sales opportunities, on nodes that have nothing else."""
 
     packages = PACKAGES
@@ -127,11 +127,11 @@ def cut_power(cluster: AppCluster, progress: Progress) -> str:
     outage_s = _longest_gap_s(staff, cut)
     progress(f"users could save again after {outage_s:.2f} s, and are still logged in")
     _show(cluster.others(former)[0], "hamgr status", may_fail=True)
-    progress(f"restoring the power of {former}, which rejoins with a replica ...")
+    progress(f"restoring the power of {former}, which fetches the missed records and files ...")
     cluster.site.heal()
     staff.assert_nothing_lost()
     cluster.wait_healthy()
-    _show(former, "hamgr database status")
+    _show(former, "hamgr status")
     saved = sum(bool(each.reference and not each.error) for each in staff.requests)
     return (
         f"power cut: outage {outage_s:.2f} s  "

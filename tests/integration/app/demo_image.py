@@ -7,7 +7,7 @@ import tomllib
 
 from tests.integration.install import images
 
-PACKAGES = ("postgresql", "pgbouncer", "haproxy", "nginx-light")
+PACKAGES = ("postgresql", "pgbouncer", "haproxy", "nginx-light", "glusterfs-client", "e2fsprogs")
 
 
 def dependencies() -> set[str]:

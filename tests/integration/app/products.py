@@ -20,6 +20,7 @@ import pytest
 from tests.integration.app import odoo_cache
 from tests.integration.app.users import ERRORS, Browser, Session
 from tests.integration.crm import creme_cache
+from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql import tryton, tryton_cache
 
@@ -144,6 +145,18 @@ class Tryton(Product):
 
     def log_in(self, browser: Browser, password: str) -> Session:
         return TrytonSession(browser, password)
+
+
+class TrytonWithFiles(Tryton):
+    """Tryton with its attachments in a replicated directory, as after an adoption."""
+
+    profile = "./tryton/profile.toml"
+    _SHIPPED = ROOT / "hamgr/app/profiles/tryton"
+
+    def install_software(self, node: Node) -> None:
+        if node.name == "n1":  # The other nodes get the profile with the revision.
+            for file in self._SHIPPED.iterdir():
+                node.write(f"tryton/{file.name}", file.read_text().replace("optional = true\n", ""))
 
 
 class CremeSession:

@@ -1,14 +1,50 @@
-"""Offers the packages of Debian 13 to an installed node with Debian 12."""
+"""Upgrades installed nodes from Debian 12 to 13."""
 
 import hashlib
+import json
+import os
 import re
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 
 from tests.integration.install import images
 from tests.integration.install.nodes import REPOSITORY, Node
 from tests.lab.netns import run
+
+_DPKG_OPTIONS = "force-unsafe-io\npath-exclude=/usr/share/doc/*\n"
+
+
+def has_debian_13(node: Node) -> bool:
+    """Return whether the node has the newer release."""
+    return "trixie" in node.read("/usr/lib/os-release")
+
+
+def upgrade_debian(nodes: list[Node], directory: Path) -> None:
+    """Run the shipped playbook, with `directory` as its home. Raises CalledProcessError."""
+    for node in nodes:
+        offer_debian_13(node)
+        node.run("sed -i s/trixie/bookworm/ /etc/apt/sources.list.d/*")  # The playbook changes it.
+        node.write("/etc/apt/apt.conf.d/minimal", "APT::Install-Recommends false;\n")
+        node.write("/etc/dpkg/dpkg.cfg.d/quick", _DPKG_OPTIONS)
+    variables = {
+        "hamgr_release": "trixie",
+        "hamgr_group": "all",
+        "hamgr_wait": 600,
+        "ansible_ssh_private_key_file": str(nodes[0].file(".ssh/id_ed25519")),
+        "ansible_ssh_common_args": "-o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no",
+        "ansible_pipelining": True,
+        "ansible_user": "root",
+    }
+    inventory = "".join(f"{node.address}," for node in nodes)
+    playbook = str(images.ROOT / "packaging/ansible/patch.yml")
+    command = ("ansible-playbook", "-i", inventory, "-e", json.dumps(variables), playbook)
+    environment = {"PATH": f"{os.defpath}:/usr/sbin", "LC_ALL": "C.UTF-8", "HOME": str(directory)}
+    subprocess.run(nodes[0].site.client_command(*command), env=environment, input="", check=True)
+    assert all(map(has_debian_13, nodes))
+    for node in nodes:
+        node.flush()  # dpkg would have done that without force-unsafe-io.
 
 
 def offer_debian_13(node: Node) -> None:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.integration.install import images
 from tests.integration.install.images import CACHE, HOST_RELEASE, ROOT
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, programs
 from tests.integration.postgresql.writer import DATABASE, USER
@@ -21,6 +22,17 @@ HANDWRITTEN = ROOT / "tests/integration/handwritten"
 """Tryton and Creme with hand-written groups and units."""
 READABLE = ("sh", "-c", 'umask 022; exec "$@"', "sh")
 """Prefix for a command whose files the server's user must be able to read."""
+_INSTALL_IN_SYSTEM = """
+system=$1 wheels=$2 environment=$3 prefix=$4
+mount -t tmpfs tmpfs "$system/opt"
+mount -t tmpfs tmpfs "$system/tmp"
+mount --bind --mkdir "$wheels" "$system/tmp/wheels"
+mount --bind --mkdir "$environment" "$system$prefix"
+chroot "$system" env -i /usr/bin/python3 -m venv "$prefix"
+cd "$system"
+chroot . env -i "$prefix/bin/pip" install -qq --no-cache-dir --no-index --no-deps tmp/wheels/*
+"""
+"""Runs in a private mount namespace, and leaves the cached system unchanged."""
 _EXPECT_FOREIGN_KEYS = f"""
 CREATE TABLE sample (id integer PRIMARY KEY {" REFERENCES sample" * 100});
 ANALYZE pg_constraint;
@@ -80,6 +92,36 @@ def install(cached: Installation, requirements: Path, prefix: Path) -> None:
         if script.is_file() and not script.is_symlink():
             script.write_bytes(script.read_bytes().replace(bytes(unfinished), bytes(prefix)))
     unfinished.rename(cached.environment)
+
+
+def for_nodes(cached: Installation, requirements: Path, prefix: Path) -> Installation:
+    """Return the installation for the Python of the nodes' Debian release. Raises LabError.
+
+    `prefix` must be below /opt. The database is that of `cached`.
+    """
+    if images.RELEASE == HOST_RELEASE:
+        return cached
+    directory = cached.dump.parent / images.RELEASE
+    other = Installation(directory / "wheels", directory / "environment", cached.dump)
+
+    def build() -> None:
+        system = images.root_file_system(("python3-venv",))
+        version = (system / "usr/bin/python3").readlink().name.removeprefix("python")
+        unfinished = other.environment.with_suffix(".unfinished")
+        shutil.rmtree(directory, ignore_errors=True)
+        run(*READABLE, "mkdir", "-p", str(unfinished))
+        # The wheels that this machine has built from source are pure Python, and suit any version.
+        run(
+            *(*READABLE, sys.executable, "-m", "pip", "-qq", "download", "--only-binary=:all:"),
+            *(f"--python-version={version}", f"--find-links={cached.wheels}"),
+            *(f"--dest={other.wheels}", "-r", str(requirements)),
+        )
+        paths = map(str, (system, other.wheels, unfinished, prefix))
+        run(*READABLE, "unshare", "--mount", "sh", "-ec", _INSTALL_IN_SYSTEM, "sh", *paths)
+        unfinished.rename(other.environment)
+
+    complete(cached, [(other.environment, "", build)], lambda text: None)
+    return other
 
 
 def script(cached: Installation, name: str) -> tuple[str, ...]:

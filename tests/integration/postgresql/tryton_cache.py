@@ -37,7 +37,10 @@ def installation(
     cache.complete(cached, steps, progress)
     # The profile requires the directory, but only a browser needs its files.
     run(*cache.READABLE, "mkdir", "-p", str(web / _WEB_ROOT))
-    return cached
+    ported = cache.for_nodes(cached, REQUIREMENTS, PREFIX)
+    if ported != cached:
+        run("cp", "--archive", "--update", str(web), str(ported.environment))
+    return ported
 
 
 def _install_web_client(directory: Path) -> None:

@@ -3,19 +3,16 @@
 The tests share a cluster, and run in this order. HAMGR_SITE names a cluster that is kept.
 """
 
-import json
 import os
-import subprocess
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.integration.install import images
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
-from tests.integration.install.system_upgrade import offer_debian_13
+from tests.integration.install.system_upgrade import has_debian_13, upgrade_debian
 from tests.integration.postgresql.writer import DATABASE, Writer
 from tests.integration.upgrade.cluster import OPERATION_S, OPTIONS, UPGRADE, Upgradable
 from tests.integration.upgrade.newer_postgresql import NEW, OLD, conversion_s
@@ -31,7 +28,6 @@ _GLIBC_INDEX = (
     "CREATE INDEX ON words (word COLLATE english)",
 )
 _COLLATION = "SELECT collversion FROM pg_collation WHERE collname = 'english'"
-_DPKG_OPTIONS = "force-unsafe-io\npath-exclude=/usr/share/doc/*\n"
 
 
 class WithLocale(Upgradable):
@@ -66,35 +62,6 @@ def writer(cluster: WithLocale, client: Writer) -> Iterator[Writer]:
     yield client
     cluster.assert_nothing_lost(client)
     print(f"writes paused for at most {client.longest_gap_s(began):.1f} s")  # noqa: T201
-
-
-def has_debian_13(node: Node) -> bool:
-    return "trixie" in node.read("/usr/lib/os-release")
-
-
-def upgrade_debian(nodes: list[Node], directory: Path) -> None:
-    for node in nodes:
-        offer_debian_13(node)
-        node.run("sed -i s/trixie/bookworm/ /etc/apt/sources.list.d/*")  # The playbook changes it.
-        node.write("/etc/apt/apt.conf.d/minimal", "APT::Install-Recommends false;\n")
-        node.write("/etc/dpkg/dpkg.cfg.d/quick", _DPKG_OPTIONS)
-    variables = {
-        "hamgr_release": "trixie",
-        "hamgr_group": "all",
-        "hamgr_wait": 600,
-        "ansible_ssh_private_key_file": str(nodes[0].file(".ssh/id_ed25519")),
-        "ansible_ssh_common_args": "-o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no",
-        "ansible_pipelining": True,
-        "ansible_user": "root",
-    }
-    inventory = "".join(f"{node.address}," for node in nodes)
-    playbook = str(images.ROOT / "packaging/ansible/patch.yml")
-    command = ("ansible-playbook", "-i", inventory, "-e", json.dumps(variables), playbook)
-    environment = {"PATH": f"{os.defpath}:/usr/sbin", "LC_ALL": "C.UTF-8", "HOME": str(directory)}
-    subprocess.run(nodes[0].site.client_command(*command), env=environment, input="", check=True)
-    assert all(map(has_debian_13, nodes))
-    for node in nodes:
-        node.flush()  # dpkg would have done that without force-unsafe-io.
 
 
 def test_two_nodes_get_debian_13(cluster, writer, tmp_path):

@@ -6,6 +6,7 @@ that it starts outlives it. Emulation is about 20 times slower than hardware, so
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,12 +14,13 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from tests.integration.install.images import ROOT, build_package
-from tests.integration.vagrant.box import build_box
+from tests.integration.vagrant.box import SERVICES, build_box
 from tests.lab.netns import run
 
+EXAMPLE = os.environ.get("HAMGR_EXAMPLE", "crm")
 VIP = "192.168.56.100"
 WAIT_S = 1800.0
 POLL_S = 10.0
@@ -39,16 +41,76 @@ remember_owner = 0
 stdio_handler = "file"
 """
 T = TypeVar("T")
+Ssh = Callable[[str, str], subprocess.CompletedProcess[str]]
+
+
+class Example(Protocol):
+    """What the lab runs. `node` has the primary database."""
+
+    group: str
+    """The group of the database."""
+
+    def write(self, node: str, name: str) -> bool:
+        """Try to add a record, and return whether that was acknowledged."""
+
+    def records(self, node: str) -> set[str]:
+        """Return the names of all records, or none after an error."""
+
+
+class Database:
+    """PostgreSQL alone, used from the primary's own node."""
+
+    group = "crm"
+
+    def __init__(self, ssh: Ssh) -> None:
+        self._ssh = ssh
+
+    def write(self, node: str, name: str) -> bool:
+        table = "CREATE TABLE IF NOT EXISTS ledger (name text)"
+        return not self._sql(node, f"{table}; INSERT INTO ledger VALUES ($${name}$$)").returncode
+
+    def records(self, node: str) -> set[str]:
+        return {*self._sql(node, "TABLE ledger").stdout.split()}
+
+    def _sql(self, node: str, statement: str) -> subprocess.CompletedProcess[str]:
+        return self._ssh(node, f"cd /; sudo -u postgres psql -XAtqc '{statement}'")
+
+
+class Crm:
+    """Tryton, used from the host through the VIP."""
+
+    group = "crm-db"
+
+    def __init__(self, ssh: Ssh) -> None:
+        line = ssh("n3", "sudo grep password ~root/hamgr-lab/install.log").stdout
+        self._password = re.findall(r"password (\S+)", line)[0]
+
+    def write(self, node: str, name: str) -> bool:
+        return bool(self._call("create", [{"name": name}]))
+
+    def records(self, node: str) -> set[str]:
+        return {row["name"] for row in self._call("search_read", [], 0, None, None, ["name"])}
+
+    def _call(self, method: str, *arguments: object) -> Any:
+        call = {"id": 1, "method": f"model.party.party.{method}", "params": [*arguments, {}]}
+        curl = ("curl", "-fks", "--max-time", "300", "--noproxy", "*")
+        request = ("-u", f"admin:{self._password}", "--json", json.dumps(call))
+        argv = [*curl, *request, f"https://{VIP}/crm/rpc/"]
+        answer = subprocess.run(argv, capture_output=True, text=True, check=False).stdout
+        return json.loads(answer or "{}").get("result", ())
 
 
 def main() -> int:
     """Build the package and the box, then run `follow_readme` in new namespaces."""
+    if EXAMPLE not in SERVICES:
+        log(f"HAMGR_EXAMPLE must be {' or '.join(SERVICES)}")
+        return 2
     package = build_package()
     with tempfile.TemporaryDirectory(dir=ROOT / "build", prefix="vagrant-") as name:
         work = Path(name)
         log("building the box")
         (work / "box").mkdir()
-        box = build_box(package, work / "box")
+        box = build_box(package, EXAMPLE, work / "box")
         shutil.copytree(ROOT / "vagrant", work / "lab", ignore=shutil.ignore_patterns(".vagrant"))
         environment = {
             "VAGRANT_CWD": str(work / "lab"),
@@ -56,7 +118,6 @@ def main() -> int:
             "VAGRANT_CHECKPOINT_DISABLE": "1",
             "VAGRANT_DEFAULT_PROVIDER": "libvirt",
             "HAMGR_BOX": "emulated",
-            "HAMGR_EXAMPLE": "postgresql",
             "HAMGR_PACKAGE": shutil.copy(package, str(work)),
         }
         return subprocess.call(
@@ -104,32 +165,30 @@ def follow_readme(work: Path, box: str) -> None:
         if status.get("health") not in health:
             return ""
         ping = subprocess.call(["ping", "-c1", "-W5", VIP], stdout=subprocess.DEVNULL)
-        return "".join(status["groups"][0]["active"] or ()) if ping == 0 else ""
-
-    def sql(node: str, statement: str) -> str:
-        result = ssh(node, f"cd /; sudo -u postgres psql -XAtqc '{statement}'")
-        assert result.returncode == 0, result.stderr
-        return result.stdout.strip()
+        [group] = (each for each in status["groups"] if each["name"] == example.group)
+        return "".join(group["active"] or ()) if ping == 0 else ""
 
     ssh_config.write_text(run("vagrant", "ssh-config"))
+    example: Example = Crm(ssh) if EXAMPLE == "crm" else Database(ssh)
     first = wait_for("a healthy cluster", lambda: holder("n2", "healthy"))
     survivor = "n3" if first == "n2" else "n2"
     print(ssh(survivor, "hamgr status").stdout, flush=True)
 
-    sql(first, "CREATE TABLE ledger AS SELECT 1 AS number")
+    assert example.write(first, "before")
     vagrant("halt", "--force", first)
     wait_for("the failover", lambda: holder(survivor, "degraded") not in ("", first))
     second = wait_for("the new primary", lambda: holder(survivor, "degraded"))
-    sql(second, "INSERT INTO ledger VALUES (2)")
+    wait_for("a write", lambda: example.write(second, "after"))
     nodes = json.loads(ssh(survivor, "hamgr status --json").stdout)["nodes"]
     assert [node["state"] for node in nodes if node["name"] == first] == ["down"], nodes
 
     vagrant("up", first)
     wait_for("the node to rejoin", lambda: holder(survivor, "healthy"))
-    switchover = ssh(survivor, f"sudo hamgr switchover crm --to {first} --yes --timeout 600")
+    command = f"sudo hamgr switchover {example.group} --to {first} --yes --timeout 600"
+    switchover = ssh(survivor, command)
     assert switchover.returncode == 0, switchover.stdout + switchover.stderr
     wait_for("the switchover", lambda: holder(survivor, "healthy") == first)
-    assert sql(first, "SELECT sum(number) FROM ledger") == "3"
+    assert example.records(first) == {"before", "after"}
     vagrant("destroy", "--force")
     log("passed")
 

@@ -1,7 +1,7 @@
 """Builds a libvirt box of Debian that boots quickly under software emulation.
 
-The box contains PostgreSQL and the dependencies of hamgr's package, but not hamgr. Format:
-vagrant-libvirt manual, "Box Formats", version 1.
+The box contains the software that the lab would download, but not hamgr. Format: vagrant-libvirt
+manual, "Box Formats", version 1.
 """
 
 import json
@@ -9,11 +9,14 @@ import shutil
 import uuid
 from pathlib import Path
 
+from tests.integration.app.products import Tryton
 from tests.integration.install.images import dependencies, root_file_system
 from tests.lab.netns import run
 
 PACKAGES = ("linux-image-cloud-amd64", "udev", "sudo", "e2fsprogs")
-DISK_GIB = 3
+SERVICES = {"crm": ("postgresql", "haproxy", "nginx", "pgbouncer"), "postgresql": ("postgresql",)}
+"""The Debian packages of each example."""
+DISK_GIB = 8
 TSC_KHZ = 12_000_000
 """The frequency that the guests assume for the time stamp counter, which runs at the host's 2 to
 3 GHz. Their clocks thus run four to six times too slowly, and the shipped timeouts suffice for an
@@ -62,16 +65,16 @@ MASKED_UNITS = (
 )
 
 
-def build_box(package: Path, directory: Path) -> Path:
+def build_box(package: Path, example: str, directory: Path) -> Path:
     """Create the box and its kernel in `directory`, and return the box file. Raises LabError."""
     tree = directory / "root"
-    run(
-        "cp",
-        "-a",
-        str(root_file_system([*dependencies(package), *PACKAGES], ["postgresql"])),
-        str(tree),
-    )
+    system = root_file_system([*dependencies(package), *PACKAGES], SERVICES[example])
+    run("cp", "-a", str(system), str(tree))
     _configure(tree)
+    for mount in Tryton().shared() if example == "crm" else ():
+        source, target = str(mount).split(":")
+        Path(f"{tree}{target}").parent.mkdir(parents=True, exist_ok=True)
+        run("cp", "-aT", source, f"{tree}{target}")
     for name in ("vmlinuz", "initrd.img"):
         shutil.copy(max((tree / "boot").glob(f"{name}-*")), directory / name)
     raw, image, box = (str(directory / name) for name in ("disk.raw", "box.img", "debian.box"))
