@@ -15,6 +15,7 @@ from hamgr.app.drafts.old_options import read_options
 from hamgr.app.inventory import InventoryItem
 from hamgr.app.node import host_inventory, login_search, modules
 from hamgr.app.node import old_installation as old
+from hamgr.app.node.setup import NodeFiles
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 from hamgr.config.apps.table import (
@@ -64,7 +65,7 @@ class AppAdoption(AppChanges):
         examined = self.examine(name, keys, alerts, adoption, given)
         app = examined.app
         server = old.database_server(app)
-        settings = old.settings_files(app, given)
+        settings = _settings_files(app, given)
         options = read_options(app, settings)
         needed = adoption_plan.needed_modules(
             app, server, examined.secrets.value(DATABASE_PASSWORD)
@@ -134,7 +135,8 @@ class AppAdoption(AppChanges):
         if not app.is_adopting:
             tuned = old.database_server(app).with_tuning(app.adoption)
             app = replace(app, state=structs.replace(app.state, adoption=tuned))
-        values = old.old_secrets(app, given)
+        settings = _settings_files(app, given)
+        values = old.old_secrets(app, given, settings)
         # Discard the encrypted secrets that the call of `draft` above has generated. In a cluster
         # without applications, each call generates its own encryption key, so the call below could
         # not decrypt them.
@@ -143,7 +145,8 @@ class AppAdoption(AppChanges):
         for each in app.profile.adopt.secrets:
             if f"secret.{each}" not in draft.secrets.values:
                 raise AppError(
-                    f"the old installation's secret {each} was not found, or not only once",
+                    f"the old installation's secret {each} was not found, or not only once, in "
+                    f"{', '.join(settings) or 'any file'}",
                     f"name its configuration file with --config, or give --secret {each}=FILE",
                 )
         if not app.is_adopting:
@@ -153,6 +156,10 @@ class AppAdoption(AppChanges):
                 if any(path.glob("*")):
                     raise AppError(f"{path} has files, which the copy would replace", "move them")
         return draft
+
+
+def _settings_files(app: Application, given: old.OldFacts) -> list[str]:
+    return old.settings_files(app, given, NodeFiles(app.name).written)
 
 
 def _pack_old_modules(app: Application, directories: list[Path]) -> str:

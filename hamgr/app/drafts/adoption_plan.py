@@ -77,6 +77,8 @@ def configured_items(app: Application) -> Iterator[InventoryItem]:
         yield InventoryItem(ItemTopic.FILES, ItemOutcome.CARRIED, path)
     if names := (*table.options, *(f"{name} (secret)" for name in table.secret_options)):
         yield InventoryItem(ItemTopic.OPTIONS, ItemOutcome.CARRIED, ", ".join(names))
+    if secrets := ", ".join(app.profile.adopt.secrets):
+        yield InventoryItem(ItemTopic.OPTIONS, ItemOutcome.CARRIED, f"the secrets {secrets}")
     text = f"the longest request, by {app.response_timeout} (response_timeout)"
     yield InventoryItem(ItemTopic.OPTIONS, ItemOutcome.REPLACED, text)
     units = ", ".join(sorted({*found.units, *app.replaced_units}))
@@ -93,7 +95,8 @@ def configured_items(app: Application) -> Iterator[InventoryItem]:
         yield InventoryItem(ItemTopic.WEB_SERVER, ItemOutcome.REPLACED, text)
     if not found.origin:
         text = f"the old answers, because no old port passes the health check for {app.hostname}"
-        yield InventoryItem(ItemTopic.COMPARISON, ItemOutcome.NOT_CARRIED, text, "check --hostname")
+        remedy = "check --hostname, and name a web server in front of the application with --unit"
+        yield InventoryItem(ItemTopic.COMPARISON, ItemOutcome.NOT_CARRIED, text, remedy)
     yield from _database_items(app)
 
 
@@ -108,9 +111,8 @@ def _database_items(app: Application) -> Iterator[InventoryItem]:
     text = f"the login {found.login}, which is locked, by {found.user}"
     yield InventoryItem(ItemTopic.DATABASE, ItemOutcome.REPLACED, text)
     if app.product == POSTGRESQL and app.database_name in app.session_databases:
-        yield InventoryItem(
-            ItemTopic.DATABASE, ItemOutcome.CARRIED, "sessions, as LISTEN needs them"
-        )
+        text = "sessions: each connection of the application keeps its own"
+        yield InventoryItem(ItemTopic.DATABASE, ItemOutcome.CARRIED, text)
     elif app.product == POSTGRESQL:
         remedy = (
             "if a module keeps LISTEN, SET, advisory locks or temporary tables beyond a "

@@ -109,7 +109,8 @@ def _names_local_file(value: Scalar) -> bool:
 def _without_secrets(app: Application, text: str) -> str:
     for pattern in app.profile.adopt.secrets.values():
         for secret in filter(None, re.findall(pattern, text, re.MULTILINE)):
-            text = text.replace(secret, "...")
+            # A line with nothing but the secret is carried over completely.
+            text = re.sub(rf"(?m)^{re.escape(secret)}$", "", text).replace(secret, "...")
     return text
 
 

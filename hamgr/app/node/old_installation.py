@@ -8,7 +8,7 @@ import glob
 import os
 import pwd
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -29,6 +29,10 @@ from hamgr.options.secrets import SecretFileError, read_secret
 
 STOP_S = 10
 """The seconds that the adopted installation's units get to stop before they are killed."""
+_NAME = r"\w[\w.-]*"
+_LOGIN = r"\w[\w./@-]*"
+"""These match the names that need no escaping in SQL. Debian names a role of Redmine
+"redmine/instances/default". The name of a database is also part of paths and URIs."""
 _REPLACED = "# hamgr has taken over this application.\n[Unit]\nConditionPathExists=!/\n"
 
 
@@ -69,24 +73,29 @@ def with_facts(app: Application, given: OldFacts) -> StoredApp:
     if not adoption.database or given.database_name not in ("", adoption.database):
         wanted = given.database_name or app.table.database.name
         names = [name for name in server.database_names() if wanted in ("", name)]
-        database = _single(names, "database", "--database-name")
+        database = _single(names, _NAME, "database", "--database-name")
         adoption = replace(adoption, database=database, login="")
     if not adoption.login or given.login not in ("", adoption.login):
         new = f"app_{app.name.replace('-', '_')}"
-        named = given.login and _single([given.login], "login", "--login")
+        named = given.login and _single([given.login], _LOGIN, "login", "--login")
         found = server.logins(adoption.database, named, new)
-        login = _single(found, "login to the database", "--login")
+        login = _single(found, _LOGIN, "login to the database", "--login")
         adoption = replace(adoption, login=login, user=new)
     units = _units(app, given.units)
     directories = dict(_directories(app, {**adoption.directories, **given.directories}))
     return replace(app.state, adoption=replace(adoption, units=units, directories=directories))
 
 
-def _single(names: Sequence[str], what: str, option: str) -> str:
-    if len(names) != 1 or not re.fullmatch(r"\w[\w.-]*", names[0], re.ASCII):
+def _single(names: Sequence[str], pattern: str, what: str, option: str) -> str:
+    if len(names) != 1:
         found = ", ".join(names) or "none"
         raise AppError(
             f"cannot tell the old installation's {what} (found: {found})", f"give {option}"
+        )
+    if not re.fullmatch(pattern, names[0], re.ASCII):
+        raise AppError(
+            f"hamgr cannot use the name {names[0]!r} of the old installation's {what}",
+            "rename it with letters, digits and _, also in the application's settings",
         )
     return names[0]
 
@@ -127,30 +136,31 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
             )
 
 
-def settings_files(app: Application, given: OldFacts) -> list[str]:
-    """Return the old installation's configuration files."""
+def settings_files(app: Application, given: OldFacts, generated: Set[str]) -> list[str]:
+    """Return the old installation's configuration files. hamgr has written those in `generated`."""
     files = [*given.files]
     for pattern in () if files else app.profile.adopt.files:
         found = {*map(os.path.realpath, glob.glob(pattern))}
         if len(found) > 1:
-            # Ignore the files that hamgr generates: an earlier attempt to adopt may have written
-            # one beside the old installation's file.
-            found -= app.templates.keys()
+            # An earlier attempt to adopt may have written a file beside the old installation's.
+            found -= generated
         if len(found) > 1:
             names = ", ".join(sorted(found))
-            raise AppError(f"this server has several sites ({names})", "choose one with --config")
+            raise AppError(
+                f"{pattern} matches several files, which may belong to several sites ({names})",
+                "give --config for each file of the site to adopt",
+            )
         files += found
     return files
 
 
-def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
+def old_secrets(app: Application, given: OldFacts, paths: Sequence[str]) -> dict[str, str]:
     """Return the old installation's secrets, by variable name.
 
     A file given with --secret takes precedence. Other secrets are found with the profile's regular
-    expressions: first in the installation's settings files, then in the output of the SQL statement
+    expressions: first in the settings files `paths`, then in the output of the SQL statement
     `adopt.query`.
     """
-    paths = settings_files(app, given)
     text = "\n".join(Path(path).read_text(errors="replace") for path in paths)
     files = {f"secret.{name}": file for name, file in given.secret_files.items()}
     for name in files.keys() - app.secret_names:
@@ -158,7 +168,9 @@ def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
     try:
         values = {name: read_secret(file) for name, file in files.items()}
     except SecretFileError as error:
-        raise AppError(error.cause, error.remedy) from None
+        # Do not advise changing the file's mode or owner: the old installation may need them.
+        remedy = "copy the secret to a file that only root can read, and name that"
+        raise AppError(error.cause, remedy) from None
     query = "" if app.is_adopting else app.render(app.profile.adopt.query)
     rows = query and database_server(app).query(query, values.get(DATABASE_PASSWORD, ""))
     for name, pattern in app.profile.adopt.secrets.items():

@@ -185,7 +185,7 @@ class ProfileAdoption(Struct, frozen=True, kw_only=True):
     units: tuple[str, ...] = ()
     """Its units, if they are neither in `replaces` nor a `unit`. They can contain `*`."""
     files: tuple[str, ...] = ()
-    """Its configuration files. They can contain `*`."""
+    """Its configuration files. Each can contain `*`, but must then match at most one file."""
     secrets: dict[str, str] = field(default_factory=dict)
     """For each secret that must keep its value, a regular expression whose only group finds it in
     those files."""

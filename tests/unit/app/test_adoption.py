@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -9,8 +10,9 @@ from msgspec.structs import asdict, replace
 
 from hamgr.agent.reconfigure.config_test import examine_adoption
 from hamgr.app.node import old_installation, setup
-from hamgr.app.node.old_installation import database_server, verify_directories
+from hamgr.app.node.old_installation import OldFacts, database_server, verify_directories
 from hamgr.app.node.setup import NodeFiles
+from hamgr.app.secrets import AppError
 from hamgr.config.apps.table import (
     COPYING,
     REMOVED,
@@ -171,3 +173,32 @@ def test_debians_server_starts_only_after_hamgrs_has_ended(
     if product == "postgresql":
         texts = {file.name: file.read_text() for file in tmp_path.iterdir()}
         assert texts == {"start.conf": "auto\n", "pg_hba.conf": "own\n"}
+
+
+@pytest.mark.parametrize(
+    ("login", "is_usable"),
+    [("redmine/instances/default", True), ("o'neill", False), ('a"b', False), ("a\\", False)],
+)
+def test_login_is_adopted_unless_it_needs_escaping(
+    login: str, is_usable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = SimpleNamespace(logins=lambda *_: [login])
+    monkeypatch.setattr(old_installation, "database_server", lambda _: server)
+    monkeypatch.setattr(old_installation, "_units", lambda *_: ())
+    app = valid(single(COPYING)).application("crm")
+    given = OldFacts(directories={}, secret_files={}, login=login)
+    with nullcontext() if is_usable else pytest.raises(AppError):
+        assert old_installation.with_facts(app, given).adoption.login == login
+
+
+def test_only_a_generated_file_is_ignored_among_the_old_settings(tmp_path: Path) -> None:
+    files = [str(tmp_path / name) for name in ("database.yml", "mail.yml")]
+    for file in files:
+        Path(file).touch()
+    keys = f'adopt.files = ["{tmp_path}/*"]\ntemplates."{files[0]}" = "port: 1\\n"\n'
+    profile = f'health = "/"\n{keys}server.web.command = "/bin/serve"\n'
+    app = valid(adopted(stored_text(), SINGLE, COPYING, profile)).application("crm")
+    given = OldFacts(directories={}, secret_files={})
+    assert old_installation.settings_files(app, given, {files[0]}) == files[1:]
+    with pytest.raises(AppError, match=r"database\.yml"):
+        old_installation.settings_files(app, given, set())
