@@ -124,6 +124,18 @@ class Node:
         changed = self._directory / "address"
         return changed.read_text() if changed.exists() else f"10.0.0.{10 + self.number}"
 
+    @property
+    def mac(self) -> str:
+        """The MAC address of eth0, by which hamgr recognizes a container."""
+        kind = 1 if (self._directory / "other-hardware").exists() else 0
+        return f"02:00:00:{kind:02x}:00:{self.number:02x}"
+
+    def move_disks(self) -> None:
+        """Cut the power. From the next boot on, the node's disks are in another machine."""
+        self.power_off()
+        (self._directory / "other-hardware").touch()
+        run("ip", "-n", self.site.switch, "neighbour", "flush", "to", self.address)
+
     def create_disks(self, image: Path, volumes: Mapping[str, int]) -> None:
         """Create the root disk as an overlay on `image`, and the `volumes` of `Site.create`."""
         self.root.mkdir(parents=True)
@@ -280,7 +292,7 @@ class Node:
         if os.path.exists(_FUSE):
             container.append(f"--bind={_FUSE}")
         # linkwatch delays carrier changes if both ends of a veth pair have the same index.
-        link = (self.name, str(1000 + self.number), f"02:00:00:00:00:{self.number:02x}")
+        link = (self.name, str(1000 + self.number), self.mac)
         script = ("sh", "-c", _POWER_SUPPLY, "sh", self.site.switch, self._machine)
         supply = systemd.in_cgroups(self._groups, [*script, *link, self.address, *container])
         with (self._directory / "console").open("ab") as console:
