@@ -5,6 +5,7 @@ replies with one JSON object per line. Any command can fail with {"error": text,
 ErrorCode}. Programs should test the codes, because the texts may change.
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
 from enum import StrEnum
 from hashlib import blake2b
@@ -330,6 +331,19 @@ class AgentStatus(NodeFacts, frozen=True, kw_only=True):
 
 class _PeerDatabases(Struct, frozen=True):
     databases: dict[GroupName, dict[str, Summary]] = {}
+
+
+class _PeerRepositories(Struct, frozen=True):
+    repositories: dict[str, bool] = {}
+
+
+def reported_repositories(statuses: Iterable[str | bytes]) -> list[dict[str, bool]]:
+    """Return `NodeFacts.repositories` of each peer's status that can be decoded."""
+    reports = []
+    for text in statuses:
+        with suppress(DecodeError):
+            reports.append(json.decode(text, type=_PeerRepositories).repositories)
+    return reports
 
 
 def nodes_in_standby(status: AgentStatus) -> tuple[NodeName, ...]:

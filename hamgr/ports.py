@@ -820,6 +820,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """The whole days left for each disk that will be full within a week, by mount point."""
     restarts: RestartFacts | None = None
     """None if the agent does not run as hamgr.service."""
+    repositories: dict[str, bool] = {}
+    """For each backup repository, whether this machine may change it (rule 28.12)."""
 
 
 class AdapterStatus(Struct, frozen=True, kw_only=True):

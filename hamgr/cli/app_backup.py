@@ -11,7 +11,7 @@ from hamgr.app.node.repository import AppRepository
 from hamgr.app.secrets import AppError
 from hamgr.cli import screen
 from hamgr.cli.app_access import app_changes, installed, name_argument
-from hamgr.cli.backup import accept_deletion_option
+from hamgr.cli.backup import accept_deletion_option, old_site_down_option
 from hamgr.cli.operation import EXIT_HELP
 from hamgr.cli.options import (
     json_option,
@@ -19,6 +19,7 @@ from hamgr.cli.options import (
 )
 from hamgr.client import jobs
 from hamgr.client.database import DatabaseClient
+from hamgr.client.repositories import confirm_old_site_down
 from hamgr.config.apps.application import FILES_JOB, Application
 from hamgr.config.schema import Config
 from hamgr.model.database.backups import BACKUP_JOB, REPEATED, Period, TaskKind
@@ -41,15 +42,18 @@ def _database_with_backups(run_dir: Path, config: Config, found: Application) ->
 @name_argument
 @click.option("--list", "lists", is_flag=True, help="Only list the periods that can be restored.")
 @accept_deletion_option
+@old_site_down_option
 @json_option
 @run_dir_option
-def backup(name: str, lists: bool, accept_deletion: bool, as_json: bool, run_dir: Path) -> None:
+def backup(
+    name: str, lists: bool, accept_deletion: bool, old_site_down: bool, as_json: bool, run_dir: Path
+) -> None:
     """Back up the configuration, the directories and the database, outside the schedule.
 
     If the repository is empty, the command begins a new one. --json needs --list.
     """
-    if lists and accept_deletion:
-        raise click.UsageError("--list takes no backup; omit --accept-deletion")
+    if lists and (accept_deletion or old_site_down):
+        raise click.UsageError("--list takes no backup; omit the options for one")
     if lists:
         _list_periods(name, run_dir, as_json=as_json)
         return
@@ -67,6 +71,8 @@ def backup(name: str, lists: bool, accept_deletion: bool, as_json: bool, run_dir
         config = cluster.applied()[1]
         found = installed(config, name)
         database = _database_with_backups(run_dir, config, found)
+        if old_site_down:
+            confirm_old_site_down(run_dir)
         for group, job, arguments in (
             (found.group("backup"), FILES_JOB, (CREATE, *accepted)),
             (database.group, BACKUP_JOB.format(database.service), accepted),

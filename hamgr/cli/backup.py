@@ -22,6 +22,7 @@ from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import EXIT_REFUSED, Option, json_option, run_dir_option, with_options
 from hamgr.client import agent, jobs
 from hamgr.client.database import DatabaseClient, DatabaseError
+from hamgr.client.repositories import confirm_old_site_down
 from hamgr.model.database.backups import (
     BACKUP_JOB,
     DISCARD_FUTURE,
@@ -48,6 +49,11 @@ accept_deletion_option = click.option(
     "--accept-deletion",
     is_flag=True,
     help="Confirm that data was deleted on purpose, so that the backups with it can expire.",
+)
+old_site_down_option = click.option(
+    "--old-site-down",
+    is_flag=True,
+    help="Confirm that the machines which wrote the backups are gone, and that these replace them.",
 )
 
 
@@ -98,6 +104,7 @@ def _run_job(
 )
 @click.option("--full", is_flag=True, help="Copy everything, even if no full backup is due.")
 @accept_deletion_option
+@old_site_down_option
 @click.option(
     "--discard-future",
     is_flag=True,
@@ -109,16 +116,20 @@ def backup(
     group: str, lists: bool, full: bool, accept_deletion: bool, discard_future: bool, **options: Any
 ) -> None:
     """Take a backup of the primary. It continues if this command is interrupted."""
+    is_old_site_down = options.pop("old_site_down")
     arguments = ["full"] if full else []
     if accept_deletion:
         arguments.append(ACCEPT_DELETION)
     if discard_future:
         arguments.append(DISCARD_FUTURE)
-    if lists and arguments:
+    if lists and (arguments or is_old_site_down):
         raise click.UsageError("--list takes no backup; omit the options for one")
     if lists:
         _list_backups(group, **options)
         return
+    if is_old_site_down:
+        with reported_errors():
+            confirm_old_site_down(options["run_dir"])
     _run_job(group, BACKUP_JOB, tuple(arguments), EXIT_REFUSED, **options)
 
 

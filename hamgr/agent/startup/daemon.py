@@ -139,6 +139,7 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         adapters.connect_engine(agent.current_engine)
         adapters.rehearsals.start()
         tasks = [spawn(adapters.restarts.run(lambda: agent.current_engine() is not None))]
+        tasks.append(spawn(adapters.repositories.run(lambda: adapters.config)))
         retirement = Retirement(
             startup.state_dir, lambda: adapters.record_codec.cluster_ids, agent.retire
         )

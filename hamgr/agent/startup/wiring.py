@@ -49,6 +49,7 @@ from hamgr.agent.startup.apps import AppSetup
 from hamgr.agent.startup.archive import ArchiveExchange
 from hamgr.agent.startup.certificate_expiry import CertificateExpiry
 from hamgr.agent.startup.protections import ProtectionMonitor
+from hamgr.agent.startup.repository_owners import RepositoryOwners
 from hamgr.agent.startup.restarts import PendingRestarts
 from hamgr.agent.startup.software import SoftwareGuard
 from hamgr.agent.startup.startup import StartupConfig
@@ -73,6 +74,7 @@ from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import (
     TopologyCache,
     is_service_up,
+    live_peers,
     may_be_in_maintenance,
     running_operation,
     topology_version,
@@ -148,6 +150,13 @@ class Adapters:
         )
         self.transport.add = gossip.add
         self.peer_status = PeerStatusExchange(self.transport.channel)
+        self.repositories = RepositoryOwners(
+            startup.state_dir,
+            startup.run_dir,
+            self.transport.hardware_id,
+            self._fellow_members,
+            self.peer_status.fetch,
+        )
         job_records = JobRecords()
         drill_results = DrillResults()
         self._current_engine: Callable[[], Engine | None] = lambda: None
@@ -500,6 +509,17 @@ class Adapters:
                 self.coordinator.announce_again()  # The duplicate replaced the session record.
         self._post(event)
 
+    def _fellow_members(self) -> list[NodeName] | None:
+        """Return the other running nodes, or None until this one has a lease and hears any.
+
+        Without a lease, this agent may be a duplicate that the cluster is about to refuse.
+        """
+        engine = self._current_engine()
+        if engine is None or not self.jobs.topology().quorate:
+            return None
+        peers = live_peers(engine, time.monotonic_ns())
+        return peers if peers or self.config.has_one_node else None
+
     def _is_managed(self, group: GroupName) -> bool:
         """Return whether a group is known not to be in maintenance, here or on another node."""
         engine = self._current_engine()
@@ -613,6 +633,7 @@ class _Diagnostics:
                 full_file_systems=adapters.rehearsals.full_file_systems,
                 filling_disks=adapters.rehearsals.filling_disks,
                 restarts=adapters.restarts.facts,
+                repositories=dict(adapters.repositories.ownership),
             ),
             counters={
                 "heartbeats": dict(transport.counters()),

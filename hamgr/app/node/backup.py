@@ -201,6 +201,7 @@ class AppBackupRun:
         Yields the lines of the job's output.
         """
         if options.creates_repository:
+            stored.require_original(self._settings)
             self._repository.create()
         self._require_repository()
         if options == BackupOptions() and self._may_be_returned():
@@ -229,6 +230,7 @@ class AppBackupRun:
             self._cache.store(self._repository.snapshots)
 
     def _require_repository(self) -> None:
+        stored.require_original(self._settings)
         if snapshots := self._cache.take():
             self._repository.snapshots = snapshots
         try:

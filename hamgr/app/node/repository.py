@@ -26,9 +26,11 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamgr import programs
+from hamgr.adapters.repository_hold import require_not_held
 from hamgr.adapters.restic import MissingRepository, Restic, ResticSnapshot, decoded
 from hamgr.app import databases
 from hamgr.app.node import hard_links
+from hamgr.app.node.applied import RUN_DIR
 from hamgr.app.node.progress import ProgressSink, TaskMeter
 from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.application import Application
@@ -194,6 +196,11 @@ def require_mounted(path: str) -> None:
             f"the repository {path} is on this node's own disk, and would be lost with it",
             "mount the same storage there on all nodes",
         )
+
+
+def require_original(backup: AppBackup) -> None:
+    """Raise AppError if this machine may be a copy of the repository's owner (rule 28.12)."""
+    require_not_held(RUN_DIR, backup.repository, "app", AppError)
 
 
 def prepare_directory(app: Application) -> None:

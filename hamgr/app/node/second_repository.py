@@ -22,7 +22,7 @@ from hamgr.app import databases
 from hamgr.app.node.applied import read_application
 from hamgr.app.node.catalog_check import CatalogCheck
 from hamgr.app.node.progress import show
-from hamgr.app.node.repository import SUBDIRECTORY, AppRepository, require_mounted
+from hamgr.app.node.repository import SUBDIRECTORY, AppRepository, require_mounted, require_original
 from hamgr.app.secrets import AppError
 from hamgr.files import sync_directory, sync_tree
 from hamgr.model.errors import HamgrError
@@ -204,6 +204,7 @@ def main(name: str, *arguments: str) -> None:
         config, app, secrets = read_application(name)
         if app.backup is None or (settings := app.backup.second) is None:
             raise AppError(f"this node knows no second repository of {name}", "try again")
+        require_original(settings)
         AppRepository.open(config, app).require_owner(app, secrets)
         second = ObjectStore(settings, secrets.copies)
         if not second.is_bucket:

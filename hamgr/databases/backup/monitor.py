@@ -7,7 +7,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from hamgr.adapters.repository_hold import require_not_held
 from hamgr.databases.backup.programs import execute
+from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database import backups, remedies
 from hamgr.model.database.backups import Period
@@ -39,6 +41,11 @@ def describe_foreign(*, is_served: bool) -> str:
         otherwise="set another backup.stanza, or see docs/how-to/backups.md",
     )
     return f"the repository has the backups of another cluster, so nothing is archived; {remedy}"
+
+
+def require_original(service: Configure, table: BackupSettings) -> None:
+    """Raise ServerError if this machine may be a copy of the repository's owner (rule 28.12)."""
+    require_not_held(Path(service.run_dir), table.repository, "database", ServerError)
 
 
 async def require_writable(path: str) -> None:

@@ -41,6 +41,8 @@ class Configure(Struct, frozen=True, kw_only=True, tag=True):
     is_starting: bool = False
     """The last `Status.is_starting`, for a worker that replaces a lost one."""
     timing: Timing = Timing()
+    run_dir: str = ""
+    """The agent's run directory, which shows the held repositories (rule 28.12)."""
 
     def endpoint(self, node: NodeName, port: int) -> str:
         """Return "address:port" with the first address of a node."""

@@ -44,7 +44,9 @@ class Writer:
                 repository=str(base), encryption_key_file="/key", retention=LongTimeSpan(2 * DAY)
             ),
         )
-        configure = Mock(cluster="test", secrets={"encryption_key_file": "right"})
+        configure = Mock(
+            cluster="test", run_dir=str(base), secrets={"encryption_key_file": "right"}
+        )
         configure.name = "db"
         configure.settings = MariadbDriver.worker_settings(self.settings)
         self.archive = LogArchive(configure)

@@ -71,7 +71,8 @@ class BackedUp(Machine):
 
     def configuration(self) -> Configure:
         plain = super().configuration()
-        return replace(plain, settings=plain.settings | self.keys, secrets=self.secrets)
+        settings = plain.settings | self.keys
+        return replace(plain, settings=settings, secrets=self.secrets, run_dir=str(self.base))
 
     @asynccontextmanager
     async def backed_up(self) -> AsyncIterator[None]:

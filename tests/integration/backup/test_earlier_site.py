@@ -159,7 +159,7 @@ def test_mariadb_returns_and_begins_a_new_repository(
     def use(place: object, key: str) -> None:
         assert writer.settings.backup
         backup = structs.replace(writer.settings.backup, repository=str(place))
-        configure = Mock(cluster="test", secrets={"encryption_key_file": key})
+        configure = Mock(cluster="test", run_dir="", secrets={"encryption_key_file": key})
         configure.name = "db"
         settings = structs.replace(writer.settings, backup=backup)
         configure.settings = MariadbDriver.worker_settings(settings)

@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 
 from hamgr.adapters import restic
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.databases.backup.monitor import DISAPPEARED, describe_foreign
+from hamgr.databases.backup.monitor import DISAPPEARED, describe_foreign, require_original
 from hamgr.databases.backup.programs import TIMEOUT_S, execute
 from hamgr.databases.backup.scratch import scratch_directory
 from hamgr.databases.bootstrap import transactions
@@ -167,7 +167,8 @@ class LogArchive:
             yield
 
     async def read_own(self) -> SnapshotCatalog:
-        """Like `read`, but refuse the repository of another cluster."""
+        """Like `read`, but refuse the repository of another cluster. Each writer calls this."""
+        require_original(self._configure, self.table)
         catalog = await self.read()
         if (await run_blocking(self.ancestry)).foreign_histories(catalog):
             has_data = await self.query(checks.HAS_DATA, self.settings.user)

@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from hamgr.databases.backup import job
+from hamgr.databases.backup.monitor import require_original
 from hamgr.databases.postgresql.archive_state import GAP, ArchiveState
 from hamgr.databases.postgresql.backup import expiry, host, scratch
 from hamgr.databases.postgresql.backup.catalog import Catalog
@@ -49,6 +50,7 @@ async def back_up(
 ) -> str:
     """Take a backup, and return a line that describes it. Raises ServerError or OSError."""
     repository = files.repository()
+    require_original(files.service, repository.settings)
     gap = state[GAP]
     stanza = await repository.read_stanza()
     if stanza is None:

@@ -13,7 +13,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.databases.backup.monitor import DISAPPEARED, NO_BACKUP, ArchiveMonitor, describe_foreign
+from hamgr.databases.backup.monitor import (
+    DISAPPEARED,
+    NO_BACKUP,
+    ArchiveMonitor,
+    describe_foreign,
+    require_original,
+)
 from hamgr.databases.postgresql import archive_state as keys
 from hamgr.databases.postgresql import segments, timeline_gap
 from hamgr.databases.postgresql.archive import Archiver
@@ -125,6 +131,7 @@ class BackupMonitor(ArchiveMonitor):
     async def _round(self, session: PostgresqlSession) -> None:
         files = self._files
         repository = self._files.repository()
+        require_original(files.service, repository.settings)
         await self._wait_for_replica(session)
         primary = await self.read_primary(session)
         await self.tablespaces.check(session)

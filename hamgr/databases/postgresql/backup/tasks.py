@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, closing, suppress
 from pathlib import Path
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.backup.monitor import require_original
 from hamgr.databases.backup.scratch import claim_directory
 from hamgr.databases.postgresql import programs, rebuild, volumes
 from hamgr.databases.postgresql.archive_state import HAS_COPIED, ArchiveState
@@ -150,6 +151,7 @@ class PostgresBackups:
             write_file(self._layout.staging / PREDECESSOR_FILE, self._predecessor)
 
     async def _ignore(self, task: Task) -> None:
+        require_original(self._files.service, self._files.repository().settings)
         catalog = await self._read_catalog(task)
         number = task.timeline
         if number not in catalog.timelines:
