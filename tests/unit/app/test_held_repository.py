@@ -22,6 +22,7 @@ from hamgr.model.database.backups import Task, TaskKind
 from hamgr.model.errors import HamgrError
 from hamgr.options.backup import BackupSettings
 from tests.support.file_backups import SavedApplication
+from tests.unit.config import applications
 
 pytestmark = pytest.mark.quick
 
@@ -101,11 +102,10 @@ def test_mariadb_writes_nothing(service, tmp_path, write):
         asyncio.run(write(archive))
 
 
-def test_all_repositories_of_a_configuration_are_recorded(saved):
-    app = Mock(backup=structs.replace(saved.app.backup, second_repository="s3://second/crm/"))
-    services = [Mock(settings=Mock(backup=TABLE)), Mock(settings=object())]
-    config = Mock(
-        group={"db": Mock(service=services)}, applications={"a": app, "b": Mock(backup=None)}
+def test_all_repositories_of_a_configuration_are_recorded():
+    keys = 'repository = "s3://a/b/", second_repository = "s3://c/d", encryption_key_file = "/key"'
+    text = applications.stored_text(
+        f"{applications.TABLE}backup = {{ {keys} }}\n", applications.COMPLETE
     )
-    expected = {TABLE.repository, str(saved.storage), "s3://second/crm"}
-    assert configured_repositories(config) == expected
+    found = configured_repositories(applications.valid(text))
+    assert found == {"s3://a/b", "s3://a/b/database", "s3://c/d"}

@@ -81,6 +81,19 @@ def test_deletion_is_accepted_for_files_and_database_only_on_request(monkeypatch
     assert [ACCEPT_DELETION in call.args[-2] for call in jobs.method_calls] == [bool(options)] * 4
 
 
+@pytest.mark.parametrize("options", [[], ["--old-site-down"]])
+def test_hold_ends_only_on_request_and_before_the_backups(monkeypatch, options):
+    config = valid(stored_text(TABLE + BACKUP, COMPLETE))
+    monkeypatch.setattr(AppChanges, "applied", lambda _: ("", config, 1))
+    calls = Mock()
+    calls.repeat_if_interrupted.return_value = Mock(state=RunState.SUCCEEDED, message="")
+    monkeypatch.setattr(app_backup, "jobs", calls)
+    monkeypatch.setattr(app_backup, "confirm_old_site_down", calls.confirm)
+    CliRunner().invoke(app.app, ["backup", *options], catch_exceptions=False)
+    assert calls.method_calls[0][0] == ("confirm" if options else "run")
+    assert calls.confirm.call_count == len(options)
+
+
 def test_second_repository_has_its_own_keys_and_a_job():
     second = ', second_repository = "s3://c/acme", second_s3_endpoint = "other" }'
     config = valid(stored_text(TABLE + BACKUP.replace(" }", second), COMPLETE))
