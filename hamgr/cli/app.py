@@ -560,7 +560,8 @@ def _confirm_differences(applied: Config, draft: AppDraft, *, yes: bool) -> None
     if needs_restart(applied, draft):
         screen.echo("The servers will restart. Requests wait if only one node serves them.")
     if draft.adds_backup:
-        screen.echo("The database will restart on one node at a time, which backups need.")
+        order = " on one node at a time" if len(draft.app.nodes) > 1 else ""
+        screen.echo(f"The database will restart{order}, which backups need.")
     if len(draft.app.nodes) == 1:
         screen.echo("There is only one node, so users wait for whatever this change restarts.")
     if not yes:

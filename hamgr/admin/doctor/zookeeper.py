@@ -140,6 +140,10 @@ def server_versions(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Doctor
             "upgrade to ZooKeeper 3.9.4 or later, or add forceSnapshotSync=true to every zoo.cfg, "
             "allow `mntr`, and restart one server at a time"
         )
+    # The defects concern the synchronization of one server with another. A single server of hamgr
+    # calls itself a leader, because it is ready to accept others.
+    is_alone = all(_mode(server) == "standalone" for server in ensemble.servers)
+    is_alone |= is_managed(here.config) and here.config.has_one_node
     names: dict[str, list[str]] = {}
     for server in ensemble.servers:
         if "srvr" in server.answers:
@@ -153,7 +157,7 @@ def server_versions(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Doctor
         number = tuple(map(int, version.split(".")))
         defects = ", ".join(name for name, first, fixed in DEFECTS if first <= number < fixed)
         text = f"ZooKeeper {version} has a defect that can lose acknowledged writes ({defects})"
-        if not defects or all(_mode(server) == "standalone" for server in ensemble.servers):
+        if not defects or is_alone:
             yield ok(where, f"ZooKeeper {version}")
         elif _sends_only_snapshots(ensemble):
             yield note(

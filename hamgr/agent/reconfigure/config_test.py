@@ -11,7 +11,7 @@ import shutil
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from ipaddress import ip_address
@@ -52,6 +52,8 @@ REQUEST = "request"
 RESULT = "result"
 """The `Examination` as JSON."""
 _OUTPUT_BYTES_MAX = 1 << 20
+_COPIED_FILE_KEYS = ("backup.ca_file",)
+"""The keys of an application's database that name no secret, but a file that hamgr copies."""
 
 Service = ServiceConfig[Any]
 
@@ -93,7 +95,8 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Examin
             former = None  # A placeholder stood in for the driver.
         driver = as_change_test(registry.resolve(service.driver))
         adopt = _adoption_test(new, service, node)
-        test = partial(_test_driver, service, former, directory / str(index), adopt)
+        awaited = _COPIED_FILE_KEYS if lacks_files else ()
+        test = partial(_test_driver, service, former, directory / str(index), adopt, awaited)
         found = run_as(driver.test_user(service.settings), test)
         errors = (
             *(() if lacks_files else secret_errors(service, former)),
@@ -316,9 +319,11 @@ def _test_driver(
     former: Service | None,
     directory: Path,
     adopt: Callable[[], Iterable[Diagnosis]],
+    awaited: Container[str],
 ) -> Examination:
+    """`awaited` has the keys whose files this node gets only after the test."""
     driver = registry.resolve(service.driver)
-    found = list(driver.missing_prerequisites([service]))
+    found = [each for each in driver.missing_prerequisites([service]) if each.key not in awaited]
     if not found:
         old = former.settings if former else None
         found = list(as_change_test(driver).test_settings(service, old, directory))

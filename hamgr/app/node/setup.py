@@ -186,7 +186,7 @@ class NodeFiles:
                 )
 
     def keep_old(self, names: Iterable[str]) -> None:
-        """Move an adopted installation's files out of the way of hamgr's files and links.
+        """Move a former installation's files out of the way of hamgr's files and links.
 
         Each path in `names` is renamed by appending ADOPTED_SUFFIX. Paths that hamgr has created
         are skipped.
@@ -453,6 +453,7 @@ def _set_up_member(
         # a node that has served users, such a directory could contain uploads, and `link` reports
         # it as a problem instead.
         own.keep_shipped(links)
+        own.keep_old(wanted.keys() & app.profile.templates)
     if must_end_sessions or not is_free:
         wanted[f"{generated.UNITS}/hamgr-apps.timer.d/{app.name}.conf"] = _FREQUENT_RUNS
     identity = peer_files(app, node, cluster_keys(config))

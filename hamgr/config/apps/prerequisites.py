@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from hamgr import programs, systemctl
-from hamgr.config.apps.application import SHIPPED_SUFFIX, Application, tls_unit
+from hamgr.config.apps.application import ADOPTED_SUFFIX, SHIPPED_SUFFIX, Application, tls_unit
 from hamgr.config.apps.table import INITIALIZING, POSTGRESQL
 from hamgr.drivers.replicated_directory.volume import unit_name
 from hamgr.model.errors import Finding
@@ -210,8 +210,12 @@ def occupied_paths(app: Application) -> Iterator[str]:
     """Yield what stands in the way of the files and links of an application that is not set up."""
     if app.image():
         return  # These paths are in the container.
-    for path in app.templates:
-        if os.path.lexists(path) and not path.startswith(f"{app.directory}/"):
+    # A file may belong to a site that a new installation would end. If the application has its data
+    # already, this node only joins it, and sets the file aside.
+    has_data = app.is_installed or app.is_adopting
+    for path in filter(os.path.lexists, app.templates):
+        can_be_kept = has_data and not os.path.lexists(path + ADOPTED_SUFFIX)
+        if not (can_be_kept or path.startswith(f"{app.directory}/")):
             yield f"{path} exists, but hamgr must generate it; move it away"
     for path in (each.path for each in app.profile.directory.values() if each.path):
         with suppress(FileNotFoundError, PermissionError):

@@ -308,7 +308,8 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     """Environment variables of all commands."""
     templates: dict[str, str] = field(default_factory=dict)
     """Files to generate. A key is a name in `{{directory}}`, or an absolute path. A value is the
-    name of a file beside the profile or, if it has several lines, the text itself."""
+    name of a file beside the profile or, if it has several lines, the text itself. A file that is
+    in the way stops an installation. An adoption or a new node renames it to `*.before-hamgr`."""
     code: tuple[str, ...] = ()
     """Paths, with `*`, that must be equal on all nodes, besides `document_root` and the modules.
     The default is the files of `packages`, and those that a `command` names."""

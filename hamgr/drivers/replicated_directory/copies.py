@@ -241,7 +241,7 @@ def join_obstacle(own: Copy, volume: Volume, reports: Reports) -> str:
     for node in volume.hosts:
         recorded = others[node].recorded.get(volume.node) if node in others else None
         if node != volume.node and recorded != own.id:
-            return f"the new copy on {volume.node} waits for {node}, which must be online"
+            return f"the new copy on {volume.node} waits until {node} is online and knows it"
     for node, report in reports.items():
         if report.hosts != volume.hosts:
             return f"the new copy on {volume.node} waits until the mount on {node} knows it"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import asdict, replace
 
-from hamgr.agent.reconfigure.config_test import examine_adoption
+from hamgr.agent.reconfigure.config_test import examine, examine_adoption
 from hamgr.app.node import old_installation, setup
 from hamgr.app.node.old_installation import OldFacts, database_server, verify_directories
 from hamgr.app.node.setup import NodeFiles
@@ -29,6 +29,7 @@ from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
 from hamgr.databases.mariadb.driver import MariadbDriver
 from hamgr.databases.postgresql import layout
+from hamgr.databases.postgresql.driver import PostgresqlDriver
 from hamgr.databases.runtime.adoption import unit_obstacles
 from hamgr.drivers.settings import Diagnosis
 from hamgr.model.spec import FORBIDDEN
@@ -202,3 +203,20 @@ def test_only_a_generated_file_is_ignored_among_the_old_settings(tmp_path: Path)
     assert old_installation.settings_files(app, given, {files[0]}) == files[1:]
     with pytest.raises(AppError, match=r"database\.yml"):
         old_installation.settings_files(app, given, set())
+
+
+@pytest.mark.parametrize(("key", "is_error"), [("backup.ca_file", False), ("user", True)])
+def test_new_node_need_not_have_a_file_that_hamgr_copies(
+    key: str, is_error: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def missing(services: Any) -> list[Diagnosis]:
+        return [Diagnosis(services[0].key, key, "it is missing", "install it")]
+
+    monkeypatch.setattr(PostgresqlDriver, "missing_prerequisites", missing)
+    monkeypatch.setattr(PostgresqlDriver, "test_adoption", lambda *_: ())
+    monkeypatch.setattr(PostgresqlDriver, "test_settings", lambda *_: ())
+    monkeypatch.setattr(PostgresqlDriver, "test_user", lambda _: "")
+    alone = parse(single(RESTARTING)).config
+    assert alone
+    errors = examine(alone, valid(single(COPYING)), "n3", tmp_path).errors
+    assert any(each.startswith("crm-db/db:") for each in errors) == is_error

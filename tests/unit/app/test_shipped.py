@@ -13,7 +13,7 @@ from hamgr.app.node import staged_files as restore
 from hamgr.app.node.setup import NodeFiles
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.prerequisites import occupied_paths
-from hamgr.config.apps.table import INITIALIZING
+from hamgr.config.apps.table import INITIALIZING, RUNNING
 from tests.unit.config.applications import MINIMAL, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -115,3 +115,13 @@ def test_uploads_of_an_existing_site_do_not_count_as_shipped(tmp_path: Path):
     assert not [*occupied_paths(app)]
     (tmp_path / "site.conf").touch()
     assert [*occupied_paths(app)]
+
+
+@pytest.mark.parametrize(("stage", "is_refused"), [(INITIALIZING, True), (RUNNING, False)])
+def test_packaged_settings_stop_only_a_new_installation(tmp_path: Path, stage, is_refused):
+    keys = f'templates."{tmp_path}/site.conf" = "port = 1\\n"\n'
+    app = valid(stored_text(TABLE, keys + MINIMAL, stage)).applications["crm"]
+    (tmp_path / "site.conf").touch()
+    assert any(occupied_paths(app)) == is_refused
+    (tmp_path / "site.conf.before-hamgr").touch()
+    assert any(occupied_paths(app))
