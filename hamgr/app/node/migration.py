@@ -7,8 +7,10 @@ import fcntl
 import math
 import os
 import time
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 
 from msgspec import structs
 
@@ -34,6 +36,7 @@ from hamgr.config.apps.software import lock_file
 from hamgr.model.errors import HamgrError
 from hamgr.model.jobs import job_unit_name
 from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
 from hamgr.programs import Unlimited
 from hamgr.waiting import wait_while
 
@@ -55,6 +58,8 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
     release = request.release
     for command in (release.install, release.revert):
         require_trusted(command)
+    for problem in prerequisites.migrating_packages(app):
+        raise AppError(problem.cause, problem.remedy)
     table = structs.replace(app.table, settings=app.table.settings | release.settings)
     new = replace(old, app=replace(app, table=table))
     switch = SoftwareSwitch(app)
@@ -78,7 +83,8 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
                     switch.state.required_version = agent.status(RUN_DIR).apps[app.name].version
                 switch.drain()
                 began = time.monotonic()
-                switch.switch_to(app.stored_releases | {"rehearsal": release})
+                with _unchanged_production(old):
+                    switch.switch_to(app.stored_releases | {"rehearsal": release})
             for problem in prerequisites.missing_software(new.app):
                 raise AppError(problem.cause, problem.remedy)
             new.start(new.app.migration_steps)
@@ -99,6 +105,24 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
         except HamgrError as error:
             raise AppError(f"there is no way back: {error.cause}", error.remedy) from None
     return seconds
+
+
+@contextmanager
+def _unchanged_production(copy: AppCopy) -> Iterator[None]:
+    """Raise AppError if the block changes the columns of the database from which `copy` stems.
+
+    The operator's commands run as root, so nothing keeps them from using the application's login.
+    """
+    query = partial(query_as_owner, copy.app, copy.secrets.value(DATABASE_PASSWORD), _COLUMNS)
+    began = time.time()
+    before = query()
+    yield
+    if query() != before:
+        raise AppError(
+            "the schema of the database in use has changed while --install ran",
+            "let that command only install software, and migrate with `commands.migrate`; if "
+            f"users now get errors, run `hamgr app restore --to {format_time(int(began))}`",
+        )
 
 
 def _columns(copy: AppCopy) -> str:

@@ -7,6 +7,7 @@ import re
 import shutil
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
 from hamgr import programs, systemctl
@@ -19,6 +20,8 @@ TIMEOUT_S = 30
 MARIADB_UNIT = "mariadb.service"
 _NGINX_UNIT = "nginx.service"
 _NGINX_PORT = 80
+_DBCONFIG = Path("/etc/dbconfig-common")
+_ASSIGNMENT = re.compile(r"""^(\w+)=['"]?([^'"\s]*)""", re.MULTILINE)
 _USER_OBJECTS = """
 SELECT count(*) FROM (SELECT oid FROM pg_database UNION ALL SELECT oid FROM pg_authid
     UNION ALL SELECT oid FROM pg_class UNION ALL SELECT oid FROM pg_proc
@@ -109,6 +112,7 @@ def missing_software(app: Application) -> Iterator[Finding]:
         yield Finding(
             "Apache's PHP module is disabled", "run `a2dismod mpm_event && a2enmod 'php*'`"
         )
+    yield from migrating_packages(app)
     for path, command in app.profile.requires.items():
         if not os.path.exists(app.render(path)):
             yield Finding(f"{app.render(path)} is missing", f"run `{app.render(command)}`")
@@ -129,6 +133,25 @@ def missing_software(app: Application) -> Iterator[Finding]:
             )
     except KeyError:
         yield Finding(f"user {app.user} does not exist", "install the package that creates it")
+
+
+def migrating_packages(app: Application, directory: Path = _DBCONFIG) -> Iterator[Finding]:
+    """Yield each setting with which a Debian package would change the application's database.
+
+    Such a package migrates the database whenever a node installs it, even for a rehearsal, while
+    the other nodes serve the old version. Source: dbconfig-common's README.Debian.
+    """
+    own = {*map(app.render, app.profile.packages)}
+    for file in sorted(directory.glob("**/*.conf")):
+        with suppress(OSError):
+            keys = dict(_ASSIGNMENT.findall(file.read_text(errors="replace")))
+            package = file.relative_to(directory).parts[0].removesuffix(".conf")
+            is_related = package in own or keys.get("dbc_dbname") == app.database_name
+            if is_related and keys.get("dbc_install") == "true":
+                yield Finding(
+                    f"each upgrade of the package {package} would migrate the database in use",
+                    f"set dbc_install='false' in {file}, and give the profile `commands.migrate`",
+                )
 
 
 def packages(app: Application) -> list[str]:

@@ -23,6 +23,7 @@ from tests.integration.upgrade.versions import (
 )
 from tests.soak import health
 from tests.soak.background import repeating
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
@@ -170,3 +171,16 @@ def test_downgrade_needs_a_confirmation_and_discards_only_later_work(app: App) -
     app.cluster.wait_healthy()
     assert {before, after} & session.records() == {before} and session.download(name) == b"kept"
     versions.assert_serving(versions.old)
+
+
+@known_limitation("L498")
+def test_command_that_migrates_the_database_in_use_fails_the_rehearsal(app: App) -> None:
+    node, psql = app.holder("db"), "hamgr app run -- psql -XAtc"
+    script = f"{psql} 'ALTER TABLE ticks ADD COLUMN IF NOT EXISTS early int'"
+    node.write("/opt/notes/migrating", f"#!/bin/sh\n{script}\n", 0o755)
+    try:
+        output = upgrade(node, "--rehearse --install /opt/notes/migrating --revert true", status=1)
+        assert "hamgr app restore --to" in output
+        expect(node.attempt(f"{psql} 'SELECT early FROM ticks'").returncode, "nothing has changed")
+    finally:
+        node.run(f"{psql} 'ALTER TABLE ticks DROP COLUMN IF EXISTS early'")

@@ -12,7 +12,7 @@ from hamgr.app.node import initialization, shipped
 from hamgr.app.node import staged_files as restore
 from hamgr.app.node.setup import NodeFiles
 from hamgr.config.apps.application import Application
-from hamgr.config.apps.prerequisites import occupied_paths
+from hamgr.config.apps.prerequisites import migrating_packages, occupied_paths
 from hamgr.config.apps.table import INITIALIZING, RUNNING
 from tests.unit.config.applications import MINIMAL, TABLE, stored_text, valid
 
@@ -125,3 +125,18 @@ def test_packaged_settings_stop_only_a_new_installation(tmp_path: Path, stage, i
     assert any(occupied_paths(app)) == is_refused
     (tmp_path / "site.conf.before-hamgr").touch()
     assert any(occupied_paths(app))
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_refused"),
+    [
+        ("redmine/instances/default.conf", "dbc_install='true'\ndbc_dbname='other'\n", True),
+        ("redmine.conf", "# dbc_install='true'\ndbc_install='false'\n", False),
+        ("unlisted.conf", "dbc_install='true'\ndbc_dbname='crm'\n", True),
+        ("phpmyadmin.conf", "dbc_install='true'\ndbc_dbname='phpmyadmin'\n", False),
+    ],
+)
+def test_package_that_would_migrate_the_database_is_refused(tmp_path: Path, name, text, is_refused):
+    app = valid(stored_text(TABLE, f'packages = ["redmine"]\n{MINIMAL}')).applications["crm"]
+    write(tmp_path, {name: text})
+    assert any(migrating_packages(app, tmp_path)) == is_refused
