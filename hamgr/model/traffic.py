@@ -15,6 +15,8 @@ WINDOW_S = 60
 """The period that the status describes."""
 SILENCE_S = 20
 """Servers that answer nothing for this long may be hung. An end-to-end check needs as long."""
+ERRORS_MIN = 10
+"""Fewer failed requests are no evidence that a server is broken."""
 BOUNDS_MS = (
     *(5, 10, 25, 50, 75, 100, 150, 250, 350, 500, 750, 1000, 1500, 2500, 3500, 5000, 7500),
     *(10_000, 15_000, 20_000, 30_000, 45_000, 60_000, 120_000, 300_000),
@@ -40,6 +42,11 @@ class RequestCounts(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def requests(self) -> int:
         """The number of all requests."""
         return sum(self.buckets)
+
+    @property
+    def are_mostly_faults(self) -> bool:
+        """Whether the servers have failed more requests than they have answered well."""
+        return self.faults > self.requests - self.errors
 
 
 class ProxyTraffic(Struct, frozen=True, kw_only=True, omit_defaults=True):

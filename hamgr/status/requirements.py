@@ -26,7 +26,7 @@ from hamgr.status.model import (
 from hamgr.status.probes import CODES, probe_findings, required_targets, subject_of
 from hamgr.status.problems import find_problems
 from hamgr.status.rehearsals import rehearsal_problems
-from hamgr.status.traffic import queue_problems
+from hamgr.status.traffic import error_problems, queue_problems
 
 Key = tuple[ProblemCode, str]
 
@@ -41,6 +41,7 @@ def evaluate(
     for finding in (
         *general,
         *of_queues,
+        *error_problems(inputs, groups),
         *probe_findings(inputs, groups, of_queues),
         *job_findings(inputs, groups),
         *file_backup_findings(inputs, groups),

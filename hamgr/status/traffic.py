@@ -3,7 +3,15 @@
 from collections.abc import Iterator, Sequence
 
 from hamgr.model.probes import ExpectedApplication
-from hamgr.model.traffic import SILENCE_S, WINDOW_S, ProxyTraffic, TrafficFigures, added, p95_ms
+from hamgr.model.traffic import (
+    ERRORS_MIN,
+    SILENCE_S,
+    WINDOW_S,
+    ProxyTraffic,
+    TrafficFigures,
+    added,
+    p95_ms,
+)
 from hamgr.status.codes import DESCRIPTIONS
 from hamgr.status.formatting import format_duration, listed, plural
 from hamgr.status.inputs import StatusInputs
@@ -57,6 +65,26 @@ def queue_problems(
             yield from _silent_servers(inputs, application, proxies)
 
 
+def error_problems(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[Problem]:
+    """Yield one problem for each application whose servers fail most of the users' requests.
+
+    The proxies' reports about single servers miss this if there are few users: those count hamgr's
+    test requests, whose success can outweigh the users' errors.
+    """
+    for application in inputs.expected.applications:
+        proxies = proxies_of(application, groups)
+        counts = added([each.recent for each in proxies])
+        is_congested = any(each.is_congested for each in proxies)  # See `queue_problems`.
+        if counts.faults >= ERRORS_MIN and counts.are_mostly_faults and not is_congested:
+            name = application.name
+            yield degraded(
+                ProblemCode.SERVICE_PROBLEM,
+                application.parts["servers"][0],
+                f"the servers of {name} have failed most requests in the last minute",
+                f"read `hamgr app logs {name}`",
+            )
+
+
 def _silent_servers(
     inputs: StatusInputs, application: ExpectedApplication, proxies: Sequence[ProxyTraffic]
 ) -> Iterator[Problem]:
@@ -94,7 +122,7 @@ def _queue_problem(application: ExpectedApplication, proxies: Sequence[ProxyTraf
         f"{counts.refused} refused in the last minute"
     )
     read_log = f"read `hamgr app logs {name}`"
-    if counts.faults > counts.requests - counts.errors:
+    if counts.are_mostly_faults:
         text = f"the servers of {name} fail most requests or answer too late: {queue}"
         return failed(ProblemCode.SERVICE_PROBLEM, subject, text, read_log)
     if not any(each.gets_answers for each in proxies):

@@ -3,10 +3,9 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from hamgr.model.traffic import ProxyTraffic
+from hamgr.model.traffic import ERRORS_MIN, ProxyTraffic
 from hamgr.ports import BackendState, BackendStatus
 
-ERRORS_MIN = 10
 EXPIRY_S = 30.0
 """A backend that has failed no request for this long is no longer reported."""
 

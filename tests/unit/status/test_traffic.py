@@ -157,3 +157,15 @@ def test_one_hung_or_broken_server_is_reported_although_users_are_served(
     assert {part.name: part.health for part in status.applications[0].parts}[
         "servers"
     ] == "degraded"
+
+
+@pytest.mark.parametrize(
+    ("requests", "errors", "faults", "is_reported"),
+    [(5, 5, 5, True), (3, 3, 3, False), (11, 5, 5, False), (20, 20, 0, False)],
+    ids=["all fail", "too few", "most succeed", "maintenance page"],
+)
+def test_errors_of_few_users_count_although_all_checks_pass(requests, errors, faults, is_reported):
+    own = ProxyTraffic(recent=request_counts({50: requests}, errors=errors, faults=faults))
+    seen = observe(traffic=dict.fromkeys(IDLE, own))
+    assert seen.status.health == ("degraded" if is_reported else "healthy")
+    assert bool(conditions(seen)) == is_reported
