@@ -15,7 +15,10 @@ PYTEST := $(BIN)/pytest --durations=5 -rs
 SIMULATE := $(BIN)/python -m tests.simulator
 SIMULATE_COMPILED := PYTHONPATH=build/compiled:. $(BIN)/python -P -m tests.simulator
 # One more worker than cores, because some tests wait.
-UNIT_TESTS = $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal tests/unit tests/fuzz
+PARALLEL_PYTEST = $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal
+UNIT_TESTS = $(PARALLEL_PYTEST) tests/unit tests/fuzz
+# tests/ci/suites.py lists the changes that can affect these.
+PROTOCOL_TESTS := $(addprefix tests/unit/,engine placement simulation databases/promotion) tests/fuzz
 
 SUITE ?=
 PLACE ?=
@@ -50,7 +53,7 @@ OSV_URL ?= https://api.osv.dev/v1/query
 export RELEASE ?=
 
 .PHONY: help environment demo demo-vip demo-lab demo-vip-lab demo-simulated check check-models format docs deb audit \
-	release sign-release test-installation test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
+	release sign-release test-installation test test-slow test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
 	fence-soak crm-soak app-soak bench bench-plots app-bench crm-bench users-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
@@ -142,8 +145,11 @@ test: $(TEST_VENV) ## run the unit tests and a simulator sample
 	@$(UNIT_TESTS) --place=quick
 	@$(SIMULATE) --seeds 10 --jobs $(JOBS)
 
-test-simulator: $(TEST_VENV) ## run the slower unit tests, the simulator's tests and 50 new seeds
-	@$(UNIT_TESTS) --place=ci
+test-slow: $(TEST_VENV) ## run the slower unit tests, except those of test-simulator
+	@$(PARALLEL_PYTEST) --place=ci $(addprefix --ignore=,$(PROTOCOL_TESTS)) tests/unit
+
+test-simulator: $(TEST_VENV) ## run the slower tests of the protocols, and 50 new seeds
+	@$(PARALLEL_PYTEST) --place=ci $(PROTOCOL_TESTS)
 	@$(SIMULATE) --fresh --seeds 50 --jobs $(JOBS)
 
 test-unit: $(VENV) ## run the unit tests of all places

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.ci import stages, suites
@@ -28,12 +28,13 @@ def preparation(selected: Sequence[str]) -> Stage:
     return Stage("preparation", command, 4 * 60)
 
 
-def lanes(selected: Sequence[str]) -> list[list[Stage]]:
-    """Return the stages of each lane, given the suites that the change has selected."""
+def lanes(selected: Sequence[str], omitted: Container[str]) -> list[list[Stage]]:
+    """Return the stages of each lane, given the selected suites and the names of stages to omit."""
     caches = Stage("caches", ".venv/bin/python -m tests.integration.acceptance.caches", 6 * 60)
     background = [
         Stage("test", "make test", 6 * 60),
         Stage("check", "make check", 4 * 60),
+        Stage("slow", "make test-slow", 4 * 60),
         Stage("models", "make check-models", 2 * 60),
         Stage("simulator", "make test-simulator", 8 * 60),
     ]
@@ -46,7 +47,7 @@ def lanes(selected: Sequence[str]) -> list[list[Stage]]:
     ]
     return [
         [caches._replace(is_background=True)],
-        [stage._replace(is_background=True) for stage in background],
+        [stage._replace(is_background=True) for stage in background if stage.name not in omitted],
         clusters,
     ]
 
@@ -70,12 +71,16 @@ def main() -> int:
     except ValueError as error:
         say(f"ci: {error}")
         return 2
-    plan = suites.plan(suites.changed_files(base))
+    changed = suites.changed_files(base)
+    plan, unaffected = suites.plan(changed), suites.unaffected_stages(changed)
     say(f"ci: the change since {base[:12] or 'the first commit'} selects {plan.selected}")
+    if unaffected:
+        say(f"ci: it cannot affect the stages {sorted(unaffected)}")
     results = run_lane([preparation(plan.selected)], interrupted)
     if all(result.has_passed for result in results):
         with ThreadPoolExecutor() as pool:
-            for lane in pool.map(lambda each: run_lane(each, interrupted), lanes(plan.selected)):
+            wanted = lanes(plan.selected, unaffected)
+            for lane in pool.map(lambda each: run_lane(each, interrupted), wanted):
                 results += lane
     say("\n".join(map(str, results)))
     say(f"{'all stages':<32} {minutes(time.monotonic() - began)} of {minutes(BUDGET_S)}")

@@ -162,6 +162,22 @@ The longest path that matches applies.
 """
 
 
+_TOOLS = (".ci", "Makefile", "constraints.txt", "pyproject.toml", "tests/ci", "tests/conftest.py")
+INPUTS = {
+    "models": (*_TOOLS, "tests/models"),
+    "simulator": (
+        *_TOOLS,
+        *(f"hamgr/{name}" for name in ("engine", "model", "placement")),
+        *(f"hamgr/adapters/{name}" for name in ("datagram", "drill", "fence", "zookeeper")),
+        *(f"hamgr/databases/{name}" for name in ("bootstrap", "promotion", "runtime")),
+        *(f"tests/{name}" for name in ("fuzz", "simulator", "support")),
+        *(f"tests/unit/{name}" for name in ("engine", "placement", "simulation")),
+        "tests/unit/databases/promotion",
+    ),
+}
+"""The stages that CI omits unless a file has changed below one of these paths."""
+
+
 class Plan(NamedTuple):
     """The suites that a change can affect."""
 
@@ -174,6 +190,12 @@ def suites_of(file: str) -> tuple[str, ...]:
     """Return the suites for a file, given by its path in the repository."""
     paths = map(str, (file, *PurePosixPath(file).parents))
     return next((AFFECTED[path] for path in paths if path in AFFECTED), ())
+
+
+def unaffected_stages(files: Iterable[str]) -> set[str]:
+    """Return the names of the stages in INPUTS that none of the changed files can affect."""
+    paths = {str(path) for file in files for path in (file, *PurePosixPath(file).parents)}
+    return {stage for stage, inputs in INPUTS.items() if paths.isdisjoint(inputs)}
 
 
 def plan(files: Iterable[str], budget_s: float = BUDGET_S) -> Plan:

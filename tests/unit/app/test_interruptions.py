@@ -23,7 +23,7 @@ from hamgr.procedures import PROCEDURES
 from tests.unit.app.site_model import PARTS, Violation
 from tests.unit.app.trials import ADOPTED, SCENARIOS, Fault, Trial
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 @pytest.fixture(autouse=True)

@@ -83,3 +83,21 @@ def test_change_is_compared_with_its_base(tmp_path, monkeypatch):
     monkeypatch.setenv("BASE", "unknown")
     with pytest.raises(ValueError, match="unknown"):
         changed()
+
+
+@pytest.mark.parametrize(
+    ("file", "omitted"),
+    [
+        (DRIVER, {"models", "simulator"}),
+        ("hamgr/engine/engine.py", {"models"}),
+        ("tests/models/lease.pml", {"simulator"}),
+        ("constraints.txt", set()),
+    ],
+)
+def test_stage_is_omitted_only_if_none_of_its_inputs_has_changed(file, omitted):
+    assert suites.unaffected_stages([file]) == omitted
+    assert all((ROOT / path).exists() for paths in suites.INPUTS.values() for path in paths)
+
+
+def test_checkout_without_a_history_omits_no_stage():
+    assert not suites.unaffected_stages(suites.changed_files(""))

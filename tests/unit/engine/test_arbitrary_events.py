@@ -73,7 +73,7 @@ from hamgr.model.types import (
 )
 from tests.unit.engine.cluster import Cluster, copied
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 CODEC = HeartbeatCodec("t", [b"k" * 32])

@@ -15,7 +15,7 @@ from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.placement_checks import acting
 from tests.unit.engine.script_runner import SERVICE_KINDS, ScriptRunner
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 WITH_BALANCER = "groups=lb,crm clone=lb colocate_with=crm:lb omit=crm:a,crm:b"

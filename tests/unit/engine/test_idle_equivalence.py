@@ -13,7 +13,7 @@ from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 PHASES_MS = (0, 105)
 FAULTS: dict[str, Callable[[Cluster], None]] = {

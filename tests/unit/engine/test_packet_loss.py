@@ -14,7 +14,7 @@ from tests.support.heartbeats import heartbeat
 from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, copied
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 INTERVAL = SPEC.timing.interval

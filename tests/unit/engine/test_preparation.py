@@ -15,7 +15,7 @@ from hamgr.model.types import MILLISECOND, SECOND, RequestKind, RequestState
 from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 DATABASE = GroupSpec(

@@ -10,7 +10,7 @@ from hamgr.model.types import SECOND
 from tests.unit.engine.cluster import Cluster, settled
 from tests.unit.engine.script_runner import _spec
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 UNIX_TIME = 1_800_000_000

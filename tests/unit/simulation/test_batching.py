@@ -11,7 +11,7 @@ from tests.simulator.generators import scenario_for
 from tests.simulator.mutants import SAFETY_VIOLATIONS
 from tests.simulator.world import World
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 _QUICK, _ALL = 4, 100

@@ -19,7 +19,7 @@ from tests.simulator.hosts.operator_client import OperatorClient
 from tests.simulator.hosts.session import SimulatedSession
 from tests.simulator.scenario import Fault
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 def quiet_world(

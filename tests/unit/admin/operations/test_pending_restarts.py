@@ -37,7 +37,7 @@ from hamgr.status.model import ProblemCode, degraded, failed, unverified
 from hamgr.status.planned import with_planned
 from tests.unit.admin.operations.outcomes import done
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 AUTOMATIC = RestartPending(automatic=True)
 NODES = ("n1", "n2", "n3")

@@ -19,7 +19,7 @@ from hamgr.status.inputs import StatusInputs
 from tests.unit.admin.operations.outcomes import done
 from tests.unit.engine.script_runner import SERVICE_KINDS
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 CRM = {

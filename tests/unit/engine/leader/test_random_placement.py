@@ -15,7 +15,7 @@ from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.placement_checks import misplaced, revision
 from tests.unit.engine.script_runner import ScriptRunner
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 CONVERGE, OBSERVE = "advance 10s", "advance 2s"
