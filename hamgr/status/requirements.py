@@ -41,7 +41,7 @@ def evaluate(
     for finding in (
         *general,
         *of_queues,
-        *error_problems(inputs, groups),
+        *error_problems(inputs, groups, general),
         *probe_findings(inputs, groups, of_queues),
         *job_findings(inputs, groups),
         *file_backup_findings(inputs, groups),

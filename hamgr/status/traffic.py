@@ -51,27 +51,36 @@ def queue_problems(
     inputs: StatusInputs, groups: Sequence[GroupRow], others: Sequence[Requirement]
 ) -> Iterator[Problem]:
     """Yield one problem for each application whose queue no outage in `others` explains."""
-    down = {each.about.group for each in others if each.is_outage}
-    for application in inputs.expected.applications:
+    # More workers would not help servers that wait for their database, for example.
+    for application in _without_outage(inputs, others):
         proxies = proxies_of(application, groups)
-        # More workers would not help servers that wait for their database, for example.
-        needed = {*application.groups} - {application.backup_group}
-        needed.difference_update(application.parts.get("scheduler", ()))
-        if not down.isdisjoint(needed):
-            continue
         if any(each.is_congested for each in proxies):
             yield _queue_problem(application, proxies)
         else:
             yield from _silent_servers(inputs, application, proxies)
 
 
-def error_problems(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[Problem]:
+def _without_outage(
+    inputs: StatusInputs, others: Sequence[Requirement]
+) -> Iterator[ExpectedApplication]:
+    """Yield the applications for which `others` has no outage of a part that users need."""
+    down = {each.about.group for each in others if each.is_outage}
+    for application in inputs.expected.applications:
+        needed = {*application.groups} - {application.backup_group}
+        needed.difference_update(application.parts.get("scheduler", ()))
+        if down.isdisjoint(needed):
+            yield application
+
+
+def error_problems(
+    inputs: StatusInputs, groups: Sequence[GroupRow], others: Sequence[Requirement]
+) -> Iterator[Problem]:
     """Yield one problem for each application whose servers fail most of the users' requests.
 
     The proxies' reports about single servers miss this if there are few users: those count hamgr's
     test requests, whose success can outweigh the users' errors.
     """
-    for application in inputs.expected.applications:
+    for application in _without_outage(inputs, others):
         proxies = proxies_of(application, groups)
         counts = added([each.recent for each in proxies])
         is_congested = any(each.is_congested for each in proxies)  # See `queue_problems`.

@@ -172,7 +172,11 @@ INPUTS = {
         *(f"hamgr/databases/{name}" for name in ("bootstrap", "promotion", "runtime")),
         *(f"tests/{name}" for name in ("fuzz", "simulator", "support")),
         *(f"tests/unit/{name}" for name in ("engine", "placement", "simulation")),
-        "tests/unit/databases/promotion",
+        *("tests/unit/databases/promotion", "tests/bench/scale.py"),
+        "tests/integration/zookeeper/sequences.py",
+        # The fuzzer also decodes and renders the statuses of peers.
+        *("hamgr/adapters/peer_status.py", "hamgr/cli/render.py", "hamgr/control.py"),
+        "hamgr/status",
     ),
 }
 """The stages that CI omits unless a file has changed below one of these paths."""

@@ -102,6 +102,9 @@ class RepositoryOwners:
     async def _decide(self, configured: Collection[str], *, is_confirmed: bool) -> None:
         reports, is_complete = await self._ask_peers()
         own = self._hardware()
+        # Without a lease, the node may still lack its address. Its ID can then be one that all
+        # containers of a host share, and recording that would let each copy there match.
+        may_extend = is_confirmed or self._peers() is not None
         owned = set[str]()
         for name in {*configured, *self._recorded}:
             user = self._recorded.get(name, "")
@@ -112,12 +115,12 @@ class RepositoryOwners:
             is_first_user = is_complete and not user and not reported
             if is_owner or is_first_user or (is_confirmed and name in configured):
                 owned.add(name)
-                self._record(name, own.merged_with(user))
+                self._record(name, own.merged_with(user) if may_extend else user)
             elif reported or user:
                 self.ownership[name] = False
                 self._recorded[name] = user or _OTHER_MACHINE
         self._publish()
-        self._settled = owned
+        self._settled = owned if may_extend else set()
 
     def _record(self, name: str, user: str) -> None:
         if self.ownership.get(name) is False:

@@ -110,7 +110,7 @@ def inventory(sql: Sql, adoption: StoredAdoption) -> tuple[StoredAdoption, list[
     is_demoted = "SUPERUSER" in adoption.privileges and not adoption.keeps_privileges
     if is_demoted and (tables := _column(sql, _FOREIGN_TABLES, adoption)):
         text = "the right to alter the tables of other owners, which an upgrade may need"
-        remedy = f"run ALTER TABLE ... OWNER TO {adoption.login}"
+        remedy = f'run ALTER TABLE ... OWNER TO "{adoption.login}"'
         items.append(
             InventoryItem(ItemTopic.PRIVILEGES, ItemOutcome.NOT_CARRIED, text, remedy, tables)
         )

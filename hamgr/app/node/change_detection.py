@@ -48,7 +48,9 @@ def prepare_detection(
     OSError.
     """
     if not snapshots:
-        return ChangeDetection()
+        # Keep restic from choosing a snapshot that an interrupted run has left unverified. Its
+        # files would count as unchanged, and never be compared with the other copies.
+        return ChangeDetection(options=("--force",))
     if (parent := _latest_from(snapshots, source)) is None:
         last = snapshots[-1]
         since = last.value("unchecked") or str(min(last.began, time.time()) - CLOCK_ERROR_S)

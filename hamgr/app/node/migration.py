@@ -83,7 +83,7 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
                     switch.state.required_version = agent.status(RUN_DIR).apps[app.name].version
                 switch.drain()
                 began = time.monotonic()
-                with _unchanged_production(old):
+                with _unchanged_production(old, "--install"):
                     switch.switch_to(app.stored_releases | {"rehearsal": release})
             for problem in prerequisites.missing_software(new.app):
                 raise AppError(problem.cause, problem.remedy)
@@ -94,7 +94,8 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
         try:
             show("trying the way back")
             if release.install:
-                switch.switch_to(app.stored_releases)
+                with _unchanged_production(old, "--revert"):
+                    switch.switch_to(app.stored_releases)
                 switch.verify()
                 # Release the lock on this node's software, so that the agent can return the node to
                 # service while the restore drill below runs.
@@ -108,7 +109,7 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
 
 
 @contextmanager
-def _unchanged_production(copy: AppCopy) -> Iterator[None]:
+def _unchanged_production(copy: AppCopy, option: str) -> Iterator[None]:
     """Raise AppError if the block changes the columns of the database from which `copy` stems.
 
     The operator's commands run as root, so nothing keeps them from using the application's login.
@@ -116,13 +117,15 @@ def _unchanged_production(copy: AppCopy) -> Iterator[None]:
     query = partial(query_as_owner, copy.app, copy.secrets.value(DATABASE_PASSWORD), _COLUMNS)
     began = time.time()
     before = query()
-    yield
-    if query() != before:
-        raise AppError(
-            "the schema of the database in use has changed while --install ran",
-            "let that command only install software, and migrate with `commands.migrate`; if "
-            f"users now get errors, run `hamgr app restore --to {format_time(int(began))}`",
-        )
+    try:
+        yield
+    finally:  # A command that fails may have done a part of a migration.
+        if query() != before:
+            raise AppError(
+                f"the schema of the database in use has changed while {option} ran",
+                "let that command only install software, and migrate with `commands.migrate`; if "
+                f"users now get errors, run `hamgr app restore --to {format_time(int(began))}`",
+            )
 
 
 def _columns(copy: AppCopy) -> str:

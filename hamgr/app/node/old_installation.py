@@ -30,7 +30,7 @@ from hamgr.options.secrets import SecretFileError, read_secret
 STOP_S = 10
 """The seconds that the adopted installation's units get to stop before they are killed."""
 _NAME = r"\w[\w.-]*"
-_LOGIN = r"\w[\w./@-]*"
+_LOGIN = r"\w[\w./-]*"
 """These match the names that need no escaping in SQL. Debian names a role of Redmine
 "redmine/instances/default". The name of a database is also part of paths and URIs."""
 _REPLACED = "# hamgr has taken over this application.\n[Unit]\nConditionPathExists=!/\n"

@@ -453,7 +453,7 @@ def _set_up_member(
         # a node that has served users, such a directory could contain uploads, and `link` reports
         # it as a problem instead.
         own.keep_shipped(links)
-        own.keep_old(wanted.keys() & app.profile.templates)
+        own.keep_old(wanted.keys() & prerequisites.replaceable_files(app))
     if must_end_sessions or not is_free:
         wanted[f"{generated.UNITS}/hamgr-apps.timer.d/{app.name}.conf"] = _FREQUENT_RUNS
     identity = peer_files(app, node, cluster_keys(config))

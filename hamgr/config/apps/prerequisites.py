@@ -229,15 +229,23 @@ def is_set_up(app: Application) -> bool:
     return os.path.exists(app.launcher())
 
 
+def replaceable_files(app: Application) -> set[str]:
+    """Return the paths of the templates at which a new node may set another file aside.
+
+    There are none for a new installation, which would end the site that such a file belongs to.
+    """
+    has_data = app.is_installed or app.is_adopting
+    outer = {path for path in app.templates if not path.startswith(f"{app.directory}/")}
+    return outer if has_data else set()
+
+
 def occupied_paths(app: Application) -> Iterator[str]:
     """Yield what stands in the way of the files and links of an application that is not set up."""
     if app.image():
         return  # These paths are in the container.
-    # A file may belong to a site that a new installation would end. If the application has its data
-    # already, this node only joins it, and sets the file aside.
-    has_data = app.is_installed or app.is_adopting
+    replaceable = replaceable_files(app)
     for path in filter(os.path.lexists, app.templates):
-        can_be_kept = has_data and not os.path.lexists(path + ADOPTED_SUFFIX)
+        can_be_kept = path in replaceable and not os.path.lexists(path + ADOPTED_SUFFIX)
         if not (can_be_kept or path.startswith(f"{app.directory}/")):
             yield f"{path} exists, but hamgr must generate it; move it away"
     for path in (each.path for each in app.profile.directory.values() if each.path):

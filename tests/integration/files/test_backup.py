@@ -155,6 +155,19 @@ def test_copy_that_its_disk_has_damaged_is_repaired_and_not_saved(
 
 
 @pytest.mark.nightly
+def test_first_backup_is_compared_again_after_an_interruption(volume: SavedVolume) -> None:
+    n1 = volume.nodes[0]
+    (volume.uploads / "file").write_text("right")
+    wait_for(lambda: not any(os.getxattr(n1.brick / "uploads/file", "trusted.afr.dirty")), "idle")
+    (n1.brick / "uploads/file").write_text("wrong")
+    interrupted = patch.object(local_copy.CurrentFiles, "verify", side_effect=KeyboardInterrupt)
+    with interrupted, pytest.raises(KeyboardInterrupt):
+        volume.back_up(n1, CREATE)
+    with pytest.raises(local_copy.OutdatedCopy):
+        volume.back_up(n1)
+
+
+@pytest.mark.nightly
 def test_first_backup_is_compared_and_only_its_own_copy_can_prevent_it(volume: SavedVolume) -> None:
     n1, n2, _ = volume.nodes
     (volume.uploads / "file").write_text("right")

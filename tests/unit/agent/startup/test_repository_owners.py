@@ -200,3 +200,14 @@ def test_copy_with_the_same_hardware_id_is_held(tmp_path):
     copy.boot("n1")
     copy.settle()
     expect(bool(copy.held()), "the copy leaves the original's backups alone")
+
+
+def test_id_from_before_the_lease_does_not_admit_a_copy(tmp_path):
+    """Until it has its address, a container has the same ID as all others of its host."""
+    machines = installed(tmp_path, "n1")
+    machines.without_lease.add("n1")
+    machines.boot("n1")
+    machines.hardware["n1"] = HardwareId(("host-n1",), frozenset({"original-n1"}))
+    machines.settle()
+    machines.boot("n1", kind="host")
+    assert machines.held() == {"n1"}
