@@ -54,14 +54,12 @@ class OldOptions:
 def read_options(app: Application, files: Sequence[str]) -> OldOptions:
     """Read the configuration `files` of the installation being adopted. Raises OSError."""
     result = OldOptions()
-    is_code = app.profile.options.format in (PHP, PYTHON)
-    remedy = f"repeat what you need with {'--options-file' if is_code else '--set options.NAME='}"
     for file in files:
         text = Path(file).read_text(encoding="utf-8-sig", errors="replace")
         values, rest = _parse(app, text)
         result.found |= values
         if lines := shown_lines(_without_secrets(app, rest).splitlines()):
-            result.lose(f"these lines of {file}", remedy, lines)
+            result.lose(f"these lines of {file}", _remedy(app, file), lines)
     if not files:
         result.lose("all, because no configuration file was found", "name it with --config")
     _sort(app, result)
@@ -70,6 +68,21 @@ def read_options(app: Application, files: Sequence[str]) -> OldOptions:
     if seconds * SECOND > app.profile.proxy.response_timeout:
         result.keys["response_timeout"] = f"{seconds}s"
     return result
+
+
+def _remedy(app: Application, file: str) -> str:
+    """Return what to do about the lines of an old configuration file that are not carried over."""
+    declared = app.profile.options
+    if declared.format in (PHP, PYTHON):
+        return "repeat what you need with --options-file"
+    if declared.format == INI:
+        return "repeat what you need with --set options.NAME="
+    if file in app.templates:
+        return "the profile's template replaces this file; add what you need there"
+    return (
+        "the file stays on this node, and is in no backup; if the application reads it, copy it "
+        "to each node and list it in the profile's `code`; set variables with --set options.NAME="
+    )
 
 
 def _sort(app: Application, result: OldOptions) -> None:
