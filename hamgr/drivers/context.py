@@ -90,6 +90,11 @@ class DriverContext:
     """Returns the state of a replicated database of any driver, or None if it is unknown."""
     scheduler: Callable[[], LocalJobs | None] = lambda: None
 
+    @property
+    def agent_run_dir(self) -> Path:
+        """The agent's own run directory, which contains `run_dir`."""
+        return self.run_dir.parent
+
     def start_job(self, group: GroupName, name: str, arguments: Sequence[str] = ()) -> str | None:
         """Queue a run of a job whose group is up on this node. Return the refusal, or None."""
         jobs = self.scheduler()

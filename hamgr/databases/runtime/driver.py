@@ -377,7 +377,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             settings=self.worker_settings(service.settings),
             secrets=context.secrets.values(service),
             timing=service.timing,
-            run_dir=str(context.run_dir),
+            run_dir=str(context.agent_run_dir),
         )
 
     def _on_status(self, key: ServiceKey, status: Status) -> None:
