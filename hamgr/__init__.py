@@ -1,3 +1,3 @@
 """hamgr: a heartbeat-based cluster manager with virtual-IP failover."""
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
