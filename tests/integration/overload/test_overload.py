@@ -281,6 +281,16 @@ class TestNotes(CasesWithAllAddresses, AdoptionFirst):
         assert_statuses(answers, 500)
 
     @pytest.mark.nightly
+    def test_errors_of_few_users_are_reported_for_as_long_as_they_last(self, app: App) -> None:
+        with Visitors(app) as crowd:
+            answers = crowd.arrive(probe(status=500), 0.5)
+            wait_for(lambda: len(answers) >= 15 and problems(app), "a problem", 300)
+            while len(answers) < 30:
+                assert problems(app)
+                time.sleep(1)
+        assert_statuses(answers, 500)
+
+    @pytest.mark.nightly
     def test_fault_that_all_servers_share_removes_none(self, app: App) -> None:
         site = app.cluster.site
         started = site.each(cluster.server_started)
