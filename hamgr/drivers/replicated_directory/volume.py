@@ -274,6 +274,10 @@ def brick_volfile(volume: Volume) -> str:
         "cache-invalidation": "off" if volume.single_client else "on",
         "cache-invalidation-timeout": NOTICE_S,
     }
+    # By default, one thread serves the healing and the marking. While such a request waits for it,
+    # all idle threads loop without sleeping (`iot_worker` in GlusterFS 10 and 11), and take the
+    # processors from the users and from the healing itself.
+    threads: dict[str, object] = {"enable-least-priority": "off"}
     server = _transport(volume) | {
         "transport.socket.bind-address": volume.addresses[volume.node],
         "transport.socket.listen-port": volume.port,
@@ -291,7 +295,7 @@ def brick_volfile(volume: Volume) -> str:
             _translator("arbiter", "features/arbiter", {}, "posix") if volume.is_arbiter else "",
             _translator("locks", "features/locks", {}, "arbiter" if volume.is_arbiter else "posix"),
             _translator("notices", "features/upcall", notices, "locks"),
-            _translator("threads", "performance/io-threads", {}, "notices"),
+            _translator("threads", "performance/io-threads", threads, "notices"),
             _translator(volume.name + ".brick", "features/index", index, "threads"),
             _translator("server", "protocol/server", server, volume.name + ".brick"),
         )
