@@ -153,6 +153,8 @@ BUGS = {
     "single_pass": "local_copy",
     "outdated_answer_accepted": "local_copy",
     "stopped_copy_read": "local_copy",
+    "absent_entry_settled": "local_copy",
+    "presence_read_late": "local_copy",
     "contents_not_compared": "damaged_copy",
     "witness_votes": "damaged_copy",
     "difference_read_once": "damaged_copy",

@@ -16,7 +16,7 @@ import struct
 import sys
 import threading
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from ctypes import c_int, c_int64, c_size_t, c_ssize_t, c_void_p
@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, Protocol
 _CONNECT_S = 10.0
 _LAST_CONNECT_S = 1.0
 """How long the third brick is awaited. The answer is safe without it."""
-_PASSES_MAX = 8
+_PASSES_MAX = 64
 _THREADS = 16
 """While a node is down, the index lists each changed file, and each costs two round trips."""
 _ID_BYTES = 16
@@ -39,6 +39,16 @@ _STAT_BYTES_MAX = 512
 _NAME_OFFSET = 19
 """The position of `d_name` in `struct dirent64`, on all architectures."""
 DELETED = (errno.ENOENT, errno.ESTALE)
+
+
+@contextmanager
+def unless_deleted() -> Iterator[None]:
+    """Ignore only the errors which mean that the file has just been deleted."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in DELETED:
+            raise
 
 
 class Mark(NamedTuple):
@@ -65,12 +75,18 @@ class BacklogEntry(NamedTuple):
 
 
 class MarkSource(Protocol):
-    """A brick that answers."""
+    """A brick that answers. The methods raise OSError."""
 
     name: str
 
-    def backlog(self, copy: str) -> Iterator[BacklogEntry]:
-        """Yield the entries of the brick's index, with their marks for a copy. Raises OSError."""
+    def index(self) -> Iterator[uuid.UUID]:
+        """Yield the files and directories of which some copy has missed a change."""
+
+    def entry(self, copy: str, file: uuid.UUID) -> BacklogEntry | None:
+        """Return a file with its mark for a copy, or None if it has been deleted."""
+
+    def has(self, file: uuid.UUID) -> bool:
+        """Return whether a file or directory exists on the brick, whatever its content."""
 
 
 def currency_obstacle(own: MarkSource, others: Sequence[MarkSource]) -> str:
@@ -78,31 +94,47 @@ def currency_obstacle(own: MarkSource, others: Sequence[MarkSource]) -> str:
     if not others:
         return "no other copy answers"
     # A single other copy must itself be current: a new disk has lost its predecessor's marks.
-    if len(others) == 1 and _has_marked(own, others[0].name):
+    if len(others) == 1 and _has_marked(own, others[0]):
         return f"only {others[0].name} answers, which has missed writes"
     for other in others:
-        if _has_marked(other, own.name):
+        if _has_marked(other, own):
             return f"{other.name} has writes that {own.name} has missed"
     return ""
 
 
-def _has_marked(brick: MarkSource, copy: str) -> bool:
-    """Read the index until a pass finds no new directory.
+def _has_marked(brick: MarkSource, copy: MarkSource) -> bool:
+    """Read the index until a pass finds no directory that has to be read.
 
-    Healing a directory moves its mark to its entries. If that happens between the listing and the
-    reading of the mark, a single pass sees no mark at all.
+    Healing a directory moves its mark to the entries that the copy lacks. If that happens between
+    the listing and the reading of the mark, a single pass sees no mark at all. An entry that the
+    copy had before its mark was read can receive no such mark, so the later passes omit it. They
+    are therefore short. In a long one, users would always create another directory.
     """
-    known: set[uuid.UUID] = set()
+    settled: set[uuid.UUID] = set()
+
+    def read(file: uuid.UUID) -> BacklogEntry | None:
+        if copy.has(file):
+            settled.add(file)
+        return brick.entry(copy.name, file)
+
     for _ in range(_PASSES_MAX):
-        before = len(known)
-        for entry in brick.backlog(copy):
+        has_read_directory = False
+        unsettled = (file for file in brick.index() if file not in settled)
+        for entry in _read_in_parallel(read, unsettled):
             if entry.is_marked:
                 return True
-            if entry.is_directory:
-                known.add(entry.id)
-        if len(known) == before:
+            has_read_directory |= entry.is_directory
+        if not has_read_directory:
             return False
     return True
+
+
+def _read_in_parallel(
+    read: Callable[[uuid.UUID], BacklogEntry | None], files: Iterator[uuid.UUID]
+) -> Iterator[BacklogEntry]:
+    with ThreadPoolExecutor(_THREADS) as pool:
+        while batch := [*islice(files, _THREADS * 16)]:
+            yield from filter(None, pool.map(read, batch))
 
 
 def _file_ids(names: Iterable[str]) -> Iterator[uuid.UUID]:
@@ -116,15 +148,26 @@ class OwnMarks:
         self.name = name
         self._directory = directory
 
-    def backlog(self, copy: str) -> Iterator[BacklogEntry]:
+    def index(self) -> Iterator[uuid.UUID]:
         """See `MarkSource`."""
         with os.scandir(self._directory / "indices/xattrop") as index:
-            for file in _file_ids(each.name for each in index):
-                with suppress(FileNotFoundError):
-                    yield self._entry(copy, file)
+            yield from _file_ids(each.name for each in index)
+
+    def entry(self, copy: str, file: uuid.UUID) -> BacklogEntry | None:
+        """See `MarkSource`."""
+        with suppress(FileNotFoundError):
+            return self._entry(copy, file)
+        return None
+
+    def has(self, file: uuid.UUID) -> bool:
+        """See `MarkSource`."""
+        return os.path.lexists(self._handle(file))
+
+    def _handle(self, file: uuid.UUID) -> Path:
+        return self._directory / f"brick/.glusterfs/{file.hex[:2]}/{file.hex[2:4]}/{file}"
 
     def _entry(self, copy: str, file: uuid.UUID) -> BacklogEntry:
-        handle = self._directory / f"brick/.glusterfs/{file.hex[:2]}/{file.hex[2:4]}/{file}"
+        handle = self._handle(file)
         status = handle.lstat()
         # A directory's handle is a symbolic link. A user's own link has a second name.
         is_directory = stat.S_ISLNK(status.st_mode) and status.st_nlink == 1
@@ -153,11 +196,24 @@ class BrickClient:
         self._number("glfs_getxattr", self._volume, b"/", key, self._index, size, kind=c_ssize_t)
 
     def backlog(self, copy: str) -> Iterator[BacklogEntry]:
+        """Yield the entries of the brick's index, with their marks for a copy."""
+        return _read_in_parallel(partial(self.entry, copy), self.index())
+
+    def index(self) -> Iterator[uuid.UUID]:
         """See `MarkSource`."""
-        files = _file_ids(name for name, _ in self._listing(self._index.raw, None))
-        with ThreadPoolExecutor(_THREADS) as pool:
-            while batch := [*islice(files, _THREADS * 16)]:
-                yield from filter(None, pool.map(partial(self._entry, copy), batch))
+        return _file_ids(name for name, _ in self._listing(self._index.raw, None))
+
+    def entry(self, copy: str, file: uuid.UUID) -> BacklogEntry | None:
+        """See `MarkSource`."""
+        with unless_deleted(), self._opened(file.bytes) as handle:
+            return BacklogEntry(file, self._is_directory(handle), any(self._mark(handle, copy)))
+        return None
+
+    def has(self, file: uuid.UUID) -> bool:
+        """See `MarkSource`."""
+        with unless_deleted(), self._opened(file.bytes):
+            return True
+        return False
 
     def mark(self, file: uuid.UUID, copy: str) -> Mark:
         """Return the mark of a file or directory for a copy."""
@@ -184,15 +240,6 @@ class BrickClient:
                 yield ctypes.string_at(block, size)
                 if size < block_bytes:
                     return
-
-    def _entry(self, copy: str, file: uuid.UUID) -> BacklogEntry | None:
-        try:
-            with self._opened(file.bytes) as handle:
-                return BacklogEntry(file, self._is_directory(handle), any(self._mark(handle, copy)))
-        except OSError as error:
-            if error.errno not in DELETED:
-                raise
-        return None
 
     def _listing(self, directory: bytes, status: object) -> Iterator[tuple[str, int]]:
         with self._opened(directory) as handle:

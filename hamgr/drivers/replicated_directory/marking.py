@@ -13,7 +13,7 @@ from pathlib import Path
 
 from hamgr import programs
 from hamgr.drivers.replicated_directory import volume as volumes
-from hamgr.drivers.replicated_directory.brick_client import DELETED, Mark
+from hamgr.drivers.replicated_directory.brick_client import Mark, unless_deleted
 from hamgr.drivers.replicated_directory.brick_format import MARK_PREFIX, handle_name
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
@@ -40,7 +40,7 @@ def mark_changes(volume: Volume, node: NodeName, since: int, all_names: bool = F
     (third,) = {*volume.hosts} - {volume.node, node}
     with mounted(volume, "changes", volumes.mount_volfile(volume)) as mount:
         for handle, is_directory in _changed(volume, since - _MARGIN_S):
-            with _unless_deleted():
+            with unless_deleted():
                 # Skip a file whose changes the third copy is marked as lacking; that copy judges
                 # the file itself. Another mark could leave every copy marked as outdated, with none
                 # to heal from.
@@ -61,18 +61,8 @@ def mark_all_names(volume: Volume, node: NodeName, directories: Iterable[uuid.UU
     """Let GlusterFS compare each name in these directories with a node's. Raises OSError."""
     with mounted(volume, "names", volumes.mount_volfile(volume)) as mount:
         for directory in directories:
-            with _unless_deleted():
+            with unless_deleted():
                 _mark_directory(mount / ".gfid" / str(directory), node)
-
-
-@contextmanager
-def _unless_deleted() -> Iterator[None]:
-    """Ignore only the errors which mean that the file has just been deleted."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in DELETED:
-            raise
 
 
 def has_marks(volume: Volume, node: NodeName) -> bool:

@@ -1,5 +1,6 @@
 """When a node may read its own copy in place of the mount."""
 
+import secrets
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -68,3 +69,24 @@ def test_only_a_copy_that_has_missed_nothing_is_read() -> None:
         n1.kill("brick")
         n2.kill("brick")
         assert not source(n3).is_local
+
+
+def test_copy_is_read_while_users_create_directories_that_another_copy_misses() -> None:
+    """Tryton and Odoo create a directory for many of their attachments."""
+    done = threading.Event()
+
+    def upload(node: LoopbackNode) -> None:
+        while not done.wait(0.1):
+            (node.mount / secrets.token_hex(8)).mkdir()
+
+    with running_volume() as (n1, n2, n3), ThreadPoolExecutor() as pool:
+        n3.kill("brick")
+        for number in range(200):
+            (n2.mount / str(number)).mkdir()
+        uploading = pool.submit(upload, n2)
+        try:
+            found = source(n1)
+        finally:
+            done.set()
+        uploading.result()
+        assert found.is_local, found.obstacle
