@@ -26,11 +26,13 @@ pytestmark = [
     pytest.mark.skipif(images.RELEASE != "bookworm", reason="it begins with Debian 12"),
 ]
 _MISMATCH = "environment_mismatch"
+_ROOT_DISK_MB = 6144
+"""The upgraded packages take 2 GB, and a node is `degraded` unless as much remains free."""
 
 
 @pytest.fixture(scope="module")
 def app() -> Iterator[App]:
-    with formed_cluster(Notes()) as cluster:
+    with formed_cluster(Notes(), volumes={"/": _ROOT_DISK_MB}) as cluster:
         cluster.app.install(LOCAL_BACKUP)
         yield cluster.app
 
