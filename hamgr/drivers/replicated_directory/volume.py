@@ -4,7 +4,8 @@ A *brick* is the server of one copy. The translators and their options are those
 generates for `replica 3`, without the client's caches: a write returns only when the bricks have
 answered, and each node reads at once what another one has written. The kernel caches only names,
 and also attributes and missing names if one node at a time uses the files.
-docs/developer/benchmarks.md has the reasons against the other caches.
+docs/developer/benchmarks.md has the reasons against the other caches. The bricks also serialize the
+operations on each name (see `_serialization`).
 """
 
 import sys
@@ -289,17 +290,37 @@ def brick_volfile(volume: Volume) -> str:
     if volume.cert_file:
         # The CA issues certificates only to the nodes, so the name in them does not matter.
         server[f"auth.login.{volume.name}.brick.ssl-allow"] = "*"
+    storage = "arbiter" if volume.is_arbiter else "posix"
     return "".join(
         (
             _translator("posix", "storage/posix", posix),
             _translator("arbiter", "features/arbiter", {}, "posix") if volume.is_arbiter else "",
-            _translator("locks", "features/locks", {}, "arbiter" if volume.is_arbiter else "posix"),
+            _translator("threads", "performance/io-threads", threads, storage),
+            _serialization("serializer", "threads"),
+            _translator("locks", "features/locks", {}, "serializer"),
             _translator("notices", "features/upcall", notices, "locks"),
-            _translator("threads", "performance/io-threads", threads, "notices"),
-            _translator(volume.name + ".brick", "features/index", index, "threads"),
+            _translator(volume.name + ".brick", "features/index", index, "notices"),
             _translator("server", "protocol/server", server, volume.name + ".brick"),
         )
     )
+
+
+def _serialization(name: str, threads: str) -> str:
+    """Return the translators that make a lookup wait while the same name is being created.
+
+    Otherwise the lookup gives the unfinished entry an ID of its own, or makes its creation fail on
+    this brick (`posix_gfid_heal` and `posix_handle_soft` in GlusterFS 10 and 11). The copies then
+    contradict each other for good, and the entry or its whole directory cannot be read.
+
+    The serializer has its own table of locks. A client that sees a lock on a name takes it for
+    another client's unfinished creation, and would report a file as missing if only one of two
+    running copies has it. The threads must be below these translators: each waiting request would
+    otherwise run on the stack of its predecessor.
+    """
+    locks = _translator("name-locks", "features/locks", {"notify-contention": "off"}, threads)
+    # The serializer would log two harmless errors for each rename, because it omits the client.
+    options: dict[str, object] = {"pass-through": "off", "log-level": "CRITICAL"}
+    return locks + _translator(name, "features/sdfs", options, "name-locks")
 
 
 def mount_volfile(volume: Volume) -> str:
