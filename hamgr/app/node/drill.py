@@ -28,17 +28,24 @@ from hamgr.app.node.progress import show
 from hamgr.app.node.repository import FILES, AppRepository
 from hamgr.app.node.second_repository import PROVE
 from hamgr.app.secrets import AppError
-from hamgr.client import jobs
-from hamgr.config.apps.application import DATABASE_PASSWORD, SECOND_REPOSITORY_JOB, Application
+from hamgr.client import agent, jobs
+from hamgr.config.apps.application import (
+    DATABASE_PASSWORD,
+    FILES_JOB,
+    SECOND_REPOSITORY_JOB,
+    Application,
+)
 from hamgr.config.schema import Config
 from hamgr.model.errors import HamgrError
 from hamgr.model.jobs import RunState, job_unit_name
 from hamgr.options.times import format_time
 from hamgr.status.formatting import format_duration
-from hamgr.waiting import wait_while
+from hamgr.waiting import ProgressDeadline
 
 SAMPLE = 50
 FIRST_BACKUP_S = 600
+"""How long a drill waits for the first backup, without the time for which that is running."""
+_POLL_S = 10
 
 
 def drill(copy: AppCopy) -> str:
@@ -122,8 +129,20 @@ def _await_first_backup(config: Config, app: Application) -> None:
             return not AppRepository.open(config, app).part(FILES)
         return True
 
-    if app.saved_directories:
-        wait_while(is_missing, FIRST_BACKUP_S, interval_s=10)
+    deadline = ProgressDeadline(FIRST_BACKUP_S)
+    while app.saved_directories and is_missing():
+        if deadline.has_passed(None, time.monotonic(), is_working=_is_saving_files(app)):
+            return
+        time.sleep(_POLL_S)
+
+
+def _is_saving_files(app: Application) -> bool:
+    """Return whether a backup of the files runs, and its predecessor has not failed."""
+    with suppress(agent.AgentError):
+        for job in agent.status(RUN_DIR).jobs:
+            if job.group == app.group("backup") and job.name == FILES_JOB:
+                return not job.failure and any(run.state is RunState.RUNNING for run in job.runs)
+    return False
 
 
 def _prove_second_repository(app: Application) -> None:

@@ -11,6 +11,7 @@ from hamgr.app.node import drill
 from hamgr.app.node.drill import sample_files
 from hamgr.app.node.repository import AppRepository, RestorePoint, require_mounted
 from hamgr.app.secrets import AppError
+from hamgr.model.jobs import JobStatus, Run, RunState, Trigger
 
 pytestmark = pytest.mark.quick
 
@@ -53,3 +54,26 @@ def test_drill_requires_the_file_of_a_row_even_if_production_lacks_it(tmp_path, 
     (tmp_path / "uploads").mkdir()
     (tmp_path / "uploads/contract.pdf").touch()
     drill._find_named_file(copy, "uploads")
+
+
+@pytest.mark.parametrize(
+    ("state", "has_failed", "waits"),
+    [
+        (RunState.RUNNING, False, True),
+        (RunState.RUNNING, True, False),
+        (RunState.QUEUED, False, False),
+    ],
+)
+def test_drill_waits_for_a_long_first_backup_but_not_for_a_failing_one(
+    monkeypatch, state, has_failed, waits
+):
+    backup_s, now = 10 * drill.FIRST_BACKUP_S, [0.0]
+    clock = Mock(monotonic=lambda: now[-1], sleep=lambda seconds: now.append(now[-1] + seconds))
+    run = Run(id=1, node="n2", trigger=next(iter(Trigger)), state=state)
+    job = JobStatus(group="backup", name="files", runs=(run,), failure=run if has_failed else None)
+    repository = Mock(part=lambda _: [Mock()] if now[-1] >= backup_s else [])
+    monkeypatch.setattr(drill, "time", clock)
+    monkeypatch.setattr(drill.agent, "status", lambda _: Mock(jobs=[job]))
+    monkeypatch.setattr(AppRepository, "open", lambda *_: repository)
+    drill._await_first_backup(Mock(), Mock(group=lambda part: part))
+    assert (now[-1] >= backup_s) == waits
