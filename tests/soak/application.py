@@ -29,6 +29,10 @@ from tests.soak.database import WEBHOOK_PORT
 from tests.unit.web.monitoring.receivers import titles, webhook
 
 USERS = 20
+THINK_S = (2.0, 12.0)
+"""The range of a user's pauses. Their mean is the think time of TPC-W. With the other
+tests' half a second, the users would exceed Odoo's capacity on two cores, and the status would
+rightly never stop reporting `saturated`."""
 _SERVERS = (GLUSTERFS, r"^\S*/(postgres|mariadbd) ", r"^\S*haproxy ", r"bin/(odoo|apache2) ")
 _LOGS = Path("build/app-soak")
 
@@ -45,7 +49,7 @@ def soak(cluster: Cluster, count: int, seed: int, quiet_s: float) -> None:
     checksums = cluster.checksums()
     cluster.wait_healthy()
 
-    with users.working([cluster.log_in().session for _ in range(USERS)]) as staff:
+    with users.working([cluster.log_in().session for _ in range(USERS)], THINK_S) as staff:
         for fault in itertools.islice(faults.sequence(seed, NODE_KINDS), count):
             node = rng.choice(site.nodes)
             log(f"triggered on {node}: {', '.join(timers.trigger(node))}")

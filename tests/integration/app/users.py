@@ -119,14 +119,16 @@ class Session(Protocol):
 class Staff(Users):
     """The requests of working users, and what was acknowledged to them."""
 
-    def __init__(self, sessions: list[Session]) -> None:
+    def __init__(self, sessions: list[Session], pause_s: tuple[float, float] = PAUSE_S) -> None:
+        """`pause_s` is the range of the time between a user's requests."""
         super().__init__(len(sessions))
+        self._pause_s = pause_s
         self.sessions, self.files = sessions, dict[str, bytes]()
 
     def act(self, user: int) -> None:
         """Write, upload and download in turn until `stopped` is set."""
         session, uploaded, turn = self.sessions[user], "", 0
-        while not self.stopped.wait(random.uniform(*PAUSE_S)):
+        while not self.stopped.wait(random.uniform(*self._pause_s)):
             turn = (turn + 1) % 3
             began, error, reference = time.monotonic(), "", ""
             try:
@@ -167,9 +169,9 @@ class Staff(Users):
 
 
 @contextmanager
-def working(sessions: list[Session]) -> Iterator[Staff]:
+def working(sessions: list[Session], pause_s: tuple[float, float] = PAUSE_S) -> Iterator[Staff]:
     """Let users work from before the block until each has been served after it."""
-    staff = Staff(sessions)
+    staff = Staff(sessions, pause_s)
     with ThreadPoolExecutor(len(sessions)) as pool:
         workers = [pool.submit(staff.act, user) for user in range(len(sessions))]
         try:
