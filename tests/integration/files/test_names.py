@@ -2,17 +2,30 @@
 
 import errno
 import os
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
+from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE
 from tests.integration.files.loopback import LoopbackNode, running_volume
 from tests.integration.install.nodes import wait_for
 
 pytestmark = pytest.mark.nightly
 _ROUNDS = 60
+_RENAMES = 1500
+_PREEMPTION = """volume preemption
+    type debug/delay-gen
+    option enable entrylk
+    option delay-percentage 20
+    option delay-duration 5000
+    subvolumes name-locks
+end-volume
+"""
+"""A translator that stops a thread before some of its locks, as a busy node's scheduler does."""
 
 
 @pytest.mark.affected
@@ -67,3 +80,48 @@ def test_file_that_only_one_of_two_running_copies_has_is_not_called_missing() ->
             assert (n2.mount / "missed").read_text() == "text"
         except OSError as error:
             assert error.errno == errno.ENOTCONN  # noqa: PT017 - either result is correct
+
+
+@pytest.mark.timeout(900)
+def test_renames_between_directories_that_are_being_listed_finish(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    original = volumes.brick_volfile
+
+    def preempted(volume: volumes.Volume) -> str:
+        serializer = r"(volume serializer\n.*?subvolumes) name-locks"
+        text, count = re.subn(
+            serializer, rf"{_PREEMPTION}\1 preemption", original(volume), flags=re.DOTALL
+        )
+        assert count == 1
+        return text
+
+    monkeypatch.setattr(volumes, "brick_volfile", preempted)
+    is_over = threading.Event()
+    renamed = threading.Semaphore(0)
+
+    def keep_renaming(node: LoopbackNode) -> None:
+        here, there = (node.mount / each / node.name for each in "ab")
+        here.touch()
+        while not is_over.is_set():
+            here, there = here.rename(there), here
+            renamed.release()
+
+    def keep_listing(directory: Path) -> None:
+        while not is_over.is_set():
+            os.listdir(directory)
+
+    # The volume ends first, which releases the threads that wait for a deadlocked brick.
+    with ThreadPoolExecutor(5) as pool, running_volume(count=5) as nodes:
+        listed = [nodes[3].mount / "a", nodes[4].mount / "b"]
+        for directory in listed:
+            directory.mkdir()
+        work = [pool.submit(keep_listing, directory) for directory in listed]
+        work += [pool.submit(keep_renaming, node) for node in nodes[:3]]
+        try:
+            for count in range(_RENAMES):
+                assert renamed.acquire(timeout=60), f"no rename has finished after {count}"
+        finally:
+            is_over.set()
+        for each in work:
+            each.result(timeout=60)
