@@ -6,16 +6,13 @@ any other. The outvoted content is then the only good one, so only the administr
 
 import hashlib
 import os
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
 from hamgr import files
+from hamgr.drivers.disk_usage import lacks_inodes
 from hamgr.drivers.replicated_directory.brick_format import blocks
 from hamgr.drivers.replicated_directory.volume import LOW_PERCENT, OUTVOTED
-
-FILES_MAX = 1000
-BYTES_MAX = 4 << 30
 
 
 def is_outvoted(own: object, others: Sequence[object]) -> bool:
@@ -55,9 +52,9 @@ def keep_content(directory: Path, source: Path, path: Path, digest: bytes) -> Pa
 
 
 def _require_room(directory: Path, size: int) -> None:
-    kept = [each.stat().st_size for each in (directory / OUTVOTED).rglob("*") if each.is_file()]
-    if len(kept) >= FILES_MAX or sum(kept) + size > BYTES_MAX:
-        raise OSError(f"{directory / OUTVOTED} takes {FILES_MAX} files and {BYTES_MAX >> 30} GiB")
-    disk = shutil.disk_usage(directory)
-    if (disk.total - disk.used - size) * 100 < disk.total * LOW_PERCENT:
+    """Raise OSError unless the disk keeps the space and the inodes that the users need."""
+    disk = os.statvfs(directory)
+    free = disk.f_bfree * disk.f_frsize - size
+    lacks_space = free * 100 < disk.f_blocks * disk.f_frsize * LOW_PERCENT
+    if lacks_space or lacks_inodes(disk, LOW_PERCENT):
         raise OSError(f"the disk of {directory} is nearly full")

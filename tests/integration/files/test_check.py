@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.replicated_directory import check, check_state, outvoted
+from hamgr.drivers.replicated_directory import check, check_state
 from hamgr.drivers.replicated_directory.check_state import ComparisonState
 from tests.integration.files.loopback import LoopbackNode, running_volume
 from tests.integration.install.nodes import wait_for
@@ -135,10 +135,12 @@ def test_only_good_content_survives_a_damaged_majority(nodes: Nodes) -> None:
     (n1.mount / "file").write_text("right")
     for node in (n1, n3):
         (node.brick / "file").write_text("wrong")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(outvoted, "BYTES_MAX", 4)
-        assert compare(n1).differing == (b"file",)
+    disk = shutil.disk_usage(n1.disk)
+    with (n1.disk / "filler").open("wb") as filler:
+        os.posix_fallocate(filler.fileno(), 0, disk.total * 82 // 100 - disk.used)
+    assert compare(n1).differing == (b"file",)
     assert (n2.brick / "file").read_text() == "right"
+    (n1.disk / "filler").unlink()
 
     state = compare(n1)
     kept = n1.directory / "outvoted"
@@ -148,6 +150,18 @@ def test_only_good_content_survives_a_damaged_majority(nodes: Nodes) -> None:
     assert state.finding(n1.volume, time.time())
     shutil.rmtree(kept)
     assert not check_state.load(n1.directory).finding(n1.volume, time.time())
+
+
+def test_repairs_go_on_however_many_files_have_been_kept(nodes: Nodes) -> None:
+    n1, n2, _ = nodes
+    kept = n1.directory / "outvoted"
+    kept.mkdir()
+    for number in range(2000):
+        (kept / str(number)).touch()
+    (n1.mount / "file").write_text("right")
+    (n2.brick / "file").write_text("wrong")
+    assert not compare(n1).differing
+    assert (n2.brick / "file").read_text() == "right"
 
 
 def test_outdated_copy_brings_back_neither_a_file_nor_its_content() -> None:
