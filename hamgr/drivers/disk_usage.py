@@ -5,6 +5,7 @@ import os
 from hamgr.model.errors import Finding
 
 LOW_PERCENT = 20
+"""The status reports a disk of which less is free. It is twice the reserve of a brick."""
 
 
 def lacks_inodes(usage: os.statvfs_result, percent: int) -> bool:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hamgr.databases.runtime.system import ServerError
+from hamgr.drivers.disk_usage import LOW_PERCENT
 from hamgr.drivers.replicated_directory import volume as volumes
 
 _RESERVE_MAX = 4 << 30
@@ -64,7 +65,7 @@ def copy_reserve(directory: Path, *, avoids_alert: bool = False) -> int:
     reserve = min(disk.total // 10, _RESERVE_MAX)
     with suppress(FileNotFoundError):
         if os.stat(volumes.DATA).st_dev == os.stat(directory).st_dev:
-            percent = volumes.LOW_PERCENT if avoids_alert else volumes.RESERVE_PERCENT
+            percent = LOW_PERCENT if avoids_alert else volumes.RESERVE_PERCENT
             # Unlike the callers, both thresholds count the blocks that only root may use as free.
             root_only = disk.total - disk.used - disk.free
             return max(reserve, disk.total * (percent + _MARGIN_PERCENT) // 100 - root_only)

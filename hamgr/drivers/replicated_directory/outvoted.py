@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hamgr import files
-from hamgr.drivers.disk_usage import lacks_inodes
+from hamgr.drivers.disk_usage import LOW_PERCENT, lacks_inodes
 from hamgr.drivers.replicated_directory.brick_format import blocks
-from hamgr.drivers.replicated_directory.volume import LOW_PERCENT, OUTVOTED
+from hamgr.drivers.replicated_directory.volume import OUTVOTED
 
 
 def is_outvoted(own: object, others: Sequence[object]) -> bool:

@@ -54,8 +54,6 @@ SOURCE = "hamgr-files"
 RESERVE_PERCENT = 10
 """A brick keeps this part of its disk free. Uploads could otherwise fill the disks of all nodes at
 once, and stop their databases."""
-LOW_PERCENT = 2 * RESERVE_PERCENT
-"""The status reports a disk of which less is free."""
 _WHOLE_DISK = "1PB"
 """The reserve of a brick that lacks inodes. GlusterFS has no reserve for those, but with this one
 it acts as on a full disk: files can be read and deleted, and none can be added."""
