@@ -20,6 +20,8 @@ RECOVERY_MIN: Duration = 10 * SECOND
 """The minimum recovery period. It covers an election, lease expiry and the operator's requests."""
 SETTLED: Duration = 4 * SECOND
 """The run ends early once all groups are served and nothing has changed for this long."""
+RETURN_AFTER_REORDERING = "return from a fallback that reordering has caused"
+_FALLBACK_MAX: Duration = 3 * SECOND // 2
 
 
 class ConvergenceChecker:
@@ -77,15 +79,24 @@ class ConvergenceChecker:
         Transactions that only renew a lease or update operator requests are ignored.
         """
         paths = [path for path, _ in commit.changed]
-        is_node = commit.by in self._world.hosts
-        if (
-            is_node
-            and self._has_zk_lease(commit.by)
-            and all(path.startswith(f"{MEMBERS}/") for path in paths)
-        ):
-            return
+        if commit.by in self._world.hosts and all(path.startswith(f"{MEMBERS}/") for path in paths):
+            if self._has_zk_lease(commit.by):
+                return
+            if self._follows_reordering(commit.by):
+                self._world.counts[RETURN_AFTER_REORDERING] += 1
+                return
         if not all(path.startswith(REQUESTS) for path in paths):
             self._written.append((self._world.now, f"{commit.by} wrote {', '.join(paths)}"))
+
+    def _follows_reordering(self, node: NodeName) -> bool:
+        """Return whether a node's datagrams were just reordered, long after the last fault.
+
+        The network does that without a fault too. An overtaken heartbeat counts as lost, so one of
+        two voters then falls back to a ZooKeeper lease (limitation L503).
+        """
+        overtook_at = self._world.network.overtook_at.get(node, 0)
+        is_recent = self._world.now - overtook_at < _FALLBACK_MAX
+        return is_recent and overtook_at > self.began + RECOVERY_MIN
 
     def settled(self) -> bool:
         """Return whether all groups are up and the cluster has not changed for the `SETTLED`

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.types import MICROSECOND, MILLISECOND, Duration, NodeName
+from hamgr.model.types import MICROSECOND, MILLISECOND, Duration, Instant, NodeName
 from tests.simulator.hosts.clock import Scheduler
 
 Datagram = bytes | Heartbeat
@@ -42,6 +42,9 @@ class Network:
         self.sent = 0
         self.duplicates: dict[NodeName, str] = {}
         """The second machine that also receives a node's datagrams, by node."""
+        self.overtook_at: dict[NodeName, Instant] = {}
+        """When each node last sent a datagram that overtook its predecessor without a fault."""
+        self._arrivals: dict[Link, Instant] = {}
         self._scheduler = scheduler
         self._rng = rng
         self._deliver = deliver
@@ -98,6 +101,10 @@ class Network:
             if self._profiles:
                 self._send_impaired(sender, receiver, datagram, ring, delay)
             else:
+                now, link = self._scheduler.now, (ring, sender, receiver)
+                if now + delay < self._arrivals.get(link, 0):
+                    self.overtook_at[sender] = now
+                self._arrivals[link] = now + delay
                 self._scheduler.after(delay, self._deliver, receiver, datagram, ring)
 
     def _send_impaired(

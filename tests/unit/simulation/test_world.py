@@ -16,6 +16,7 @@ from hamgr.engine.preparation import Preparation
 from hamgr.model.effects import Effect
 from hamgr.model.events import Event
 from hamgr.model.types import CLIENTS, SECOND
+from tests.simulator.checks.convergence import RETURN_AFTER_REORDERING
 from tests.simulator.checks.safety import UNREPORTED_INSTANCE
 from tests.simulator.generators import scenario_for
 from tests.simulator.incidents import INCIDENTS
@@ -92,6 +93,13 @@ def test_group_does_not_start_beside_a_stray_instance_on_a_node_that_has_not_joi
     world = World(msgspec.json.decode(path.read_bytes(), type=Scenario))
     world.run()
     expect(not world.counts[UNREPORTED_INSTANCE], "the group runs on one node only")
+
+
+@known_limitation("L503")
+def test_two_holders_with_drifting_clocks_stop_writing_to_zookeeper() -> None:
+    world = World(scenario_for(812539092720))
+    assert world.run().violations == ()
+    expect(not world.counts[RETURN_AFTER_REORDERING], "no lease needs ZooKeeper without a fault")
 
 
 def test_different_seeds_give_different_runs() -> None:
