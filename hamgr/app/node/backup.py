@@ -29,7 +29,7 @@ from urllib.parse import quote
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
 
-from hamgr import __version__
+from hamgr import __version__, programs
 from hamgr.adapters.restic import (
     LockedRepository,
     MissingRepository,
@@ -93,6 +93,7 @@ that time it reads through the mount, which is far slower."""
 _RECOUNT_SHARE = 0.05
 """The files of a directory are counted again only when this fraction of them may have changed,
 because counting has to list the whole directory."""
+_STAT_S = 30
 _REPACK = "--max-repack-size=1G"
 """Limits how much data restic rewrites when it removes snapshots, because the next backup has to
 wait until the removal has ended."""
@@ -496,7 +497,7 @@ class AppBackupRun:
                 prefix=(*_STATUS_EACH_SECOND, *confined),
                 stdout=stdout,
                 timeout_s=None,
-                on_error=partial(_refuse_incomplete, source),
+                on_error=partial(_refuse_incomplete, source, time.time()),
             )
 
     def _verify(self, source: CurrentFiles, snapshot_id: str, changed: Iterable[Path]) -> None:
@@ -626,10 +627,10 @@ class AppBackupRun:
             self._restic.remove(sorted(removed | self._repository.unused_after(removed)), _REPACK)
 
 
-def _refuse_incomplete(source: CurrentFiles, line: str) -> None:
+def _refuse_incomplete(source: CurrentFiles, began: float, line: str) -> None:
     """Examine a line of restic's errors, and raise AppError if the snapshot would be incomplete.
 
-    An error about a file that has been deleted during the scan is ignored.
+    An error about a file that has been deleted or created since the scan `began` is ignored.
     """
     if "does not exist, skipping" in line:
         raise AppError("a directory has disappeared during the backup", "check the file system")
@@ -645,10 +646,25 @@ def _refuse_incomplete(source: CurrentFiles, line: str) -> None:
     except OSError as error:
         if error.errno == errno.ENOENT and (source.is_local or is_mount_point(source.directory)):
             return
+    # restic also fails on a file that is deleted and created again while it reads, or that gains an
+    # attribute. The scan could equally have missed a new file, and the next one must read it.
+    # A time in the future proves nothing, and would hide the error from the next scans too.
+    if began < _birth_time(source.directory / item) <= time.time():
+        return
     # Write the file's name only to the log, because it can be confidential. The AppError below
     # appears in `hamgr status`.
     sys.stderr.write(line)
     raise AppError("a file cannot be read", "`hamgr app logs` names it")
+
+
+def _birth_time(path: Path) -> float:
+    """Return the Unix time of a file's creation, or 0 if that is unknown."""
+    result = programs.attempt(
+        ("stat", "--format=%.9W", "--", path),
+        limit_s=_STAT_S,
+        environment=programs.CLEAN_ENVIRONMENT,
+    )
+    return float(result.stdout) if result.ok else 0
 
 
 def saved_configuration(

@@ -262,6 +262,21 @@ def test_a_backup_that_cannot_read_a_file_leaves_no_snapshot(
     assert own.repository().periods() == []
 
 
+def test_a_file_that_is_newer_than_the_scan_fails_only_the_next_backup(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(own, readable="text")
+    own.back_up(CREATE)
+    limited = "exec setpriv --bounding-set -dac_override,-dac_read_search"
+    script = backup._WITHOUT_LINKS.replace("exec", limited)
+    creation = f"sleep 0.1; install -m 0 /dev/null {own.uploads}/unreadable"
+    monkeypatch.setattr(backup, "_WITHOUT_LINKS", f"{creation}; {script}")
+    own.back_up()
+    monkeypatch.setattr(backup, "_WITHOUT_LINKS", script)
+    with pytest.raises(AppError, match="cannot be read"):
+        own.back_up()
+
+
 def test_takeover_begins_a_new_recoverable_period(own: SavedApplication) -> None:
     own.back_up(CREATE)
     own.back_up()
