@@ -113,6 +113,8 @@ class TrytonSession(tryton.Api):
 
     def download(self, name: str) -> bytes:
         (row,) = self.call("ir.attachment", "read", [int(name)], ["data"])
+        if row["data"] is None:  # Tryton only logs why it cannot read a file.
+            raise OSError(f"the attachment {name} has no content")
         return base64.b64decode(row["data"]["base64"])
 
     def delete(self, name: str) -> None:

@@ -181,6 +181,7 @@ def working(sessions: list[Session], pause_s: tuple[float, float] = PAUSE_S) -> 
             staff.wait_served()
         finally:
             staff.stopped.set()
-    for worker in workers:
-        worker.result()
+            # Prefer the error that has ended a user. The waits only report that user's silence.
+            for worker in workers:
+                worker.result()
     print(staff.summary())  # noqa: T201
