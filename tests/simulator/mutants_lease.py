@@ -221,7 +221,8 @@ def zk_lease_dated_from_reply(stack: ExitStack) -> None:
 
     def answered(self: Any, write: int, outcome: Outcome, versions: Any, now: int) -> bool:
         if self.pending is not None and self.pending.write == write:
-            self.pending = self.pending._replace(sent=now)
+            valid_until = now + self._view.timing.zk_lease_validity
+            self.pending = self.pending._replace(valid_until=valid_until)
         return original(self, write, outcome, versions, now)
 
     patch_attribute(stack, lease.LeaseManager, "answered", answered)
