@@ -197,6 +197,8 @@ def cut_power_of_all(cluster: Cluster) -> None:
 def return_to_pacemaker(cluster: Cluster) -> None:
     site, holder = cluster.site, cluster.holder()
     disable, *start, clean_up = guide.section(PAGE, "Return to Pacemaker")
+    # After the power cut, a busy node can be healthy before pcsd listens. Wait for its start job.
+    site.each(lambda node: node.run("systemctl start pcsd"))
     with outage(cluster, "the return to Pacemaker"):
         for node in (*cluster.others(holder), holder):
             node.run(disable.text)
