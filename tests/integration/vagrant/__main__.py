@@ -21,6 +21,7 @@ from tests.integration.vagrant.box import SERVICES, build_box
 from tests.lab.netns import run
 
 EXAMPLE = os.environ.get("HAMGR_EXAMPLE", "crm")
+NODES = ("n1", "n2", "n3")
 VIP = "192.168.56.100"
 WAIT_S = 1800.0
 POLL_S = 10.0
@@ -193,6 +194,14 @@ def follow_readme(work: Path, box: str) -> None:
     log("passed")
 
 
+def print_diagnosis() -> None:
+    """Print the status and journal of each machine that answers, before the machines are lost."""
+    command = "sudo hamgr status; sudo journalctl --no-pager --lines=300"
+    for node in NODES:
+        log(f"the state of {node}")
+        subprocess.run(["vagrant", "ssh", node, "--no-tty", "-c", command], check=False)
+
+
 def vagrant(*arguments: str) -> None:
     """Run Vagrant with its output on the terminal. Raises CalledProcessError."""
     log(f"vagrant {' '.join(arguments)}")
@@ -219,4 +228,8 @@ if __name__ == "__main__":
     if len(sys.argv) == 1:
         sys.exit(main())
     start_libvirt(Path(sys.argv[1]))
-    follow_readme(Path(sys.argv[1]), sys.argv[2])
+    try:
+        follow_readme(Path(sys.argv[1]), sys.argv[2])
+    except Exception:
+        print_diagnosis()
+        raise
