@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum, auto
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from hamgr.app.drafts.certificate import with_certificate
@@ -139,8 +140,11 @@ def _command(browser: Browser, profile: Path, authority: str) -> list[str]:
 def _browsing(browser: Browser, profile: Path, authority: str, url: str) -> Iterator[None]:
     profile.mkdir()
     argv = [*_command(browser, profile, authority), url]
-    environment = os.environ | {"HOME": str(profile), "TMPDIR": str(profile)}
-    with subprocess.Popen(argv, env=environment, process_group=0) as child:
+    with ExitStack() as stack:
+        # Chromium creates a socket in TMPDIR. Below `profile`, its path would exceed 108 bytes.
+        temporary = stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True))
+        environment = os.environ | {"HOME": str(profile), "TMPDIR": temporary}
+        child = stack.enter_context(subprocess.Popen(argv, env=environment, process_group=0))
         try:
             yield
         finally:
