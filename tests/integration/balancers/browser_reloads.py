@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum, auto
-from http.server import BaseHTTPRequestHandler
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -94,6 +94,12 @@ class _Application(queue.Application):
         self.report: dict[str, Any] = {"failed": [], "stopped": False}
         self.stop = threading.Event()
         super().__init__(stack)
+        # Firefox's `forceResolve` also replaces addresses, so that it reaches no other server.
+        handler = self.servers[NODES["n1"]].RequestHandlerClass
+        server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), handler))
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        stack.callback(server.shutdown)
+        self.report_url = f"http://127.0.0.1:{server.server_port}/report"
 
     def _serve(self, request: BaseHTTPRequestHandler) -> None:
         body = request.rfile.read(int(request.headers.get("Content-Length", 0)))
@@ -194,8 +200,7 @@ def measure(
             goal = len(app.paths) + REQUESTS_PER_PROCESS
             _wait(lambda: len(app.paths) >= goal, "requests")
 
-        report = f"http://{NODES['n1']}:{app.port}/report"
-        url = f"https://{HOST}:{proxy.port}/?senders={senders}&report={report}"
+        url = f"https://{HOST}:{proxy.port}/?senders={senders}&report={app.report_url}"
         stack.enter_context(_browsing(browser, directory / "profile", secrets.authority, url))
         wait_for_requests()
         began = time.monotonic()
