@@ -35,7 +35,7 @@ from hamgr.drivers.settings import Diagnosis, Monitor, Offer, QuiescedGroup, Qui
 from hamgr.drivers.supervisor.quiescing import ANSWER_S
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import Profile, Unit, missing_systemd
-from hamgr.drivers.units.driver import UnitDriver
+from hamgr.drivers.units.driver import MONITOR_SHARE, UnitDriver
 from hamgr.files import write_file
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, Duration, Epoch, NodeName, ObservedState, ServiceAction
@@ -183,14 +183,15 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
             return ActionResult(not is_monitor, ObservedState.STOPPED, "pgbouncer is not running")
         try:
             if effect.action is not ServiceAction.PROBE:
-                await self._call(
-                    service, _ACTIONS[effect.action], timeout_s / 2 if is_monitor else timeout_s
-                )
+                share = MONITOR_SHARE if is_monitor else 1
+                await self._call(service, _ACTIONS[effect.action], timeout_s * share)
         except RequestFailedError as error:
             return ActionResult(ok=False, state=ObservedState.FAILED, reason=str(error))
         except WorkerError as error:
-            # A pooler works without its worker, so the loss of a worker must not restart it.
-            return ActionResult(is_monitor, reason=str(error))
+            if is_monitor:
+                worker = self._workers.ensure(service.key)
+                return self.monitor_without_worker(service, worker, error)
+            return ActionResult(ok=False, reason=str(error))
         return ActionResult(ok=True, state=ObservedState.STARTED)
 
     async def quiesce(self, service: Service, group: QuiescedGroup, within_s: float) -> str | None:

@@ -229,7 +229,7 @@ async def _limited(function: Callable[[], T]) -> T:
     try:
         async with asyncio.timeout(ANSWER_S):
             return await abandonable(run_blocking(function))
-    except TimeoutError:
+    except (TimeoutError, psycopg.errors.ConnectionTimeout):
         raise TimeoutError(f"no answer in {ANSWER_S} s") from None
     except psycopg.Error as error:
         raise OSError(" ".join(str(error).split())) from None

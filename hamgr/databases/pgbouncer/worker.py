@@ -72,10 +72,7 @@ class PgbouncerHandler(Handler):
                 self.push(ServiceDetails(warning=_UNCHECKED))
                 await self._server.start()
         elif isinstance(request.action, PingPooler):
-            await self._server.command("SHOW VERSION")
-            if time.monotonic() >= self._session_due:
-                await self._server.check_new_session()
-                self._session_due = time.monotonic() + LOGIN_INTERVAL_S
+            await self._ping()
         elif isinstance(request.action, Pause) and (
             count := await self._server.wait_drained(request.action.within_s)
         ):
@@ -83,6 +80,20 @@ class PgbouncerHandler(Handler):
                 f"{count} of its transactions have not ended; end them, or raise drain_timeout"
             )
         return PoolerReply()
+
+    async def _ping(self) -> None:
+        """Ask until the pooler answers or the request's deadline has passed. Raises OSError.
+
+        Only the monitor's timeout may declare a pooler hung (rule 12.13). The shorter limit of one
+        command also passes on an overloaded node, where a restart would fail all requests.
+        """
+        while True:
+            with suppress(TimeoutError):
+                await self._server.command("SHOW VERSION")
+                if time.monotonic() >= self._session_due:
+                    await self._server.check_new_session()
+                    self._session_due = time.monotonic() + LOGIN_INTERVAL_S
+                return
 
     async def _follow(self, epoch: Epoch | None) -> None:
         if epoch is None or epoch == self._epoch:

@@ -6,7 +6,7 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +15,7 @@ import pytest
 
 from hamgr.adapters.net.port_owner import tcp_connections
 from hamgr.databases.pgbouncer.driver import HANDLER
+from hamgr.databases.pgbouncer.server import ANSWER_S
 from hamgr.drivers.units.processes import members, send_signal
 from hamgr.model.types import ObservedState
 from tests.integration.balancers.support import Balancer, running_balancer
@@ -322,9 +323,23 @@ def test_pooler_outlives_its_worker_and_its_death_is_noticed(pooler, keys):
         assert pooler.act("monitor").ok
         pool.submit(client.execute, "SELECT 1").result(40)
     send_signal(members(pooler.unit.cgroup), signal.SIGSTOP)
-    assert not pooler.act("monitor").ok
+    assert not pooler.act("monitor", timeout_s=20).ok
     assert pooler.act("stop").ok
     assert pooler.act("probe").found is ObservedState.STOPPED
+
+
+def test_slow_pooler_passes_a_monitor_that_has_time_left(pooler, keys):
+    pooler.start(keys())
+    processes = members(pooler.unit.cgroup)
+    with connect() as client, ThreadPoolExecutor() as pool:
+        send_signal(processes, signal.SIGSTOP)
+        try:
+            monitor = pool.submit(pooler.act, "monitor")
+            wait([monitor], 2.5 * ANSWER_S)
+        finally:
+            send_signal(processes, signal.SIGCONT)
+        assert monitor.result().ok
+        client.execute("SELECT 1")
 
 
 def test_occupied_port_fails_the_start(pooler, keys):
