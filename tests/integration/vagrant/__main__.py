@@ -23,7 +23,7 @@ from tests.lab.netns import run
 EXAMPLE = os.environ.get("HAMGR_EXAMPLE", "crm")
 NODES = ("n1", "n2", "n3")
 VIP = "192.168.56.100"
-WAIT_S = 1800.0
+WAIT_S = 3600.0
 POLL_S = 10.0
 PRIVATE_DIRECTORIES = (
     "/etc/libvirt",

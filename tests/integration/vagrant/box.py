@@ -17,10 +17,11 @@ PACKAGES = ("linux-image-cloud-amd64", "udev", "sudo", "e2fsprogs")
 SERVICES = {"crm": ("postgresql", "haproxy", "nginx", "pgbouncer"), "postgresql": ("postgresql",)}
 """The Debian packages of each example."""
 DISK_GIB = 8
-TSC_KHZ = 12_000_000
+TSC_KHZ = {"crm": 30_000_000, "postgresql": 12_000_000}
 """The frequency that the guests assume for the time stamp counter, which runs at the host's 2 to
-3 GHz. Their clocks thus run four to six times too slowly, and the shipped timeouts suffice for an
-emulated processor. Source: Linux, "The kernel's command-line parameters"."""
+3 GHz. Their clocks thus run too slowly, so that the shipped timeouts suffice for an emulated
+processor. With the lower value, HAProxy's start times out while Tryton loads its modules. Source:
+Linux, "The kernel's command-line parameters"."""
 VAGRANTFILE = """\
 Vagrant.configure("2") do |config|
   config.ssh.insert_key = false
@@ -82,7 +83,8 @@ def build_box(package: Path, example: str, directory: Path) -> Path:
     run("qemu-img", "convert", "-O", "qcow2", raw, image)
     metadata = {"provider": "libvirt", "format": "qcow2", "virtual_size": DISK_GIB}
     (directory / "metadata.json").write_text(json.dumps(metadata))
-    (directory / "Vagrantfile").write_text(VAGRANTFILE.format(directory=directory, tsc_khz=TSC_KHZ))
+    settings = VAGRANTFILE.format(directory=directory, tsc_khz=TSC_KHZ[example])
+    (directory / "Vagrantfile").write_text(settings)
     run("tar", "-C", str(directory), "-cf", box, "metadata.json", "Vagrantfile", "box.img")
     run("rm", "-r", str(tree), raw, image)
     return Path(box)
