@@ -39,6 +39,10 @@ def attached_systemd(files: Path | None = None) -> Iterator[SystemdNode]:
         mounts = {base / path.name: path for path in _SHARED} | {files: files}
         for directory in (*mounts, *_SHARED):
             directory.mkdir(exist_ok=True)
+        # A driver measures the free space of /var/tmp for its units, so both must see one disk.
+        (storage := base / "tmp").mkdir()
+        storage.chmod(0o1777)
+        mounts = {storage: Path("/var/tmp")} | mounts
         node = stack.enter_context(SystemdNode(base))
         node.lay_out()
         stack.enter_context(_private_mounts())
