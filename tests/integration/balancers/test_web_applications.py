@@ -166,10 +166,13 @@ def test_http_is_redirected_to_https(balancer, listen, keys, tmp_path):
         assert "Secure" in connection.getresponse().headers["Set-Cookie"]
 
 
-@pytest.mark.parametrize("protocol", ["http", "tcp"])
+# For HTTP, HAProxy has a log file, which test_traffic.py tests.
+@pytest.mark.parametrize(
+    ("balancer", "protocol"),
+    [("haproxy", "tcp"), ("nginx", "tcp"), ("nginx", "http")],
+    indirect=["balancer"],
+)
 def test_access_log_omits_the_query(balancer, listen, keys, protocol, port):
-    if protocol == "http" and balancer.driver.program == "haproxy":
-        pytest.skip("test_traffic.py tests HAProxy's log file")
     since = time.time()
     balancer.start(f'{keys}access_log = true\nprotocol = "{protocol}"')
     backend = request(listen, "/logged?token=secret", source="127.0.9.9").backend
