@@ -148,9 +148,8 @@ def test_oldest_point_restores_also_as_a_copy_after_an_upgrade(app: App) -> None
         node.run("hamgr app restore --remove-copy")
 
 
+@pytest.mark.parametrize("app", ["wordpress"], indirect=True)
 def test_restore_removes_code_that_was_planted_after_its_time(app: App) -> None:
-    if app.product is not PRODUCTS["wordpress"]:
-        pytest.skip("the application has no directory of code")
     [node] = app.cluster.site.nodes
     content = "/var/lib/wordpress/wp-content"
     installed, planted = f"{content}/plugins/installed.php", f"{content}/mu-plugins/planted.php"
