@@ -1,8 +1,10 @@
 """The lab's commands, which run a test cluster in network namespaces and inject faults."""
 
 import json
+import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -218,7 +220,7 @@ def heal(name: str) -> None:
 
 @lab.command()
 @_name
-@click.option("--seconds", default=10.0, show_default=True, help="How long to run.")
+@click.option("--seconds", default=10.0, show_default=True, help="Stop after this time.")
 @click.option("--group", default=GROUP, show_default=True, help="The group whose VIP is probed.")
 @_as_json
 def probe(name: str, seconds: float, group: str, as_json: bool) -> None:
@@ -228,8 +230,10 @@ def probe(name: str, seconds: float, group: str, as_json: bool) -> None:
         groups = ", ".join(cluster.spec.group_names)
         raise LabError(f"unknown group {group}; the groups are {groups}")
     with cluster.probe(cluster.spec.vips_of(group)[0]) as client:
-        for message in client.follow(seconds):
-            click.echo(message, err=as_json)
+        with suppress(KeyboardInterrupt):
+            signal.signal(signal.SIGTERM, signal.default_int_handler)
+            for message in client.follow(seconds):
+                click.echo(message, err=as_json)
         result = client.finish()
     if as_json:
         click.echo(

@@ -8,7 +8,7 @@ from tests.lab.json_lines import JsonLinesProcess, Line
 from tests.lab.programs import module_command
 from tests.lab.spec import LabError
 
-_READY_WITHIN_S = 10.0
+_READY_WITHIN_S = 60.0
 
 
 class Tenure(NamedTuple):

@@ -4,7 +4,8 @@ import json
 import os
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -188,16 +189,26 @@ def test_probe_reports_outage_as_text_and_json(lab: Lab) -> None:
     old = current_holder(lab)
     probe = [
         subprocess.Popen(
-            argv(lab.spec.name, "probe", "--seconds", "3", *args),
+            argv(lab.spec.name, "probe", "--seconds", "120", *args),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
         )
         for args in ((), ("--json",))
     ]
-    assert probe[1].stderr is not None and f"{old} replies" in probe[1].stderr.readline()
+    text, progress = probe[0].stdout, probe[1].stderr
+    assert text is not None and progress is not None
+
+    def read_until_takeover(stream: Iterable[str]) -> list[str]:
+        return [*takewhile(lambda line: " replies" not in line or old in line, stream)]
+
+    assert all(f"{old} replies" in stream.readline() for stream in (text, progress))
     assert fault(lab, "crash", old) == f"{old} has no power\n"
-    lines = probe[0].communicate(timeout=WAIT_S)[0].splitlines()
+    lines = read_until_takeover(text)
+    read_until_takeover(progress)
+    for process in probe:
+        process.terminate()
+    lines += probe[0].communicate(timeout=WAIT_S)[0].splitlines()
     summary: dict[str, Any] = json.loads(probe[1].communicate(timeout=WAIT_S)[0])
     assert [process.returncode for process in probe] == [0, 0]
     new = current_holder(lab)

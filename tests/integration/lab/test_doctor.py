@@ -57,7 +57,11 @@ def test_doctor_reports_exactly_the_injected_faults(lab: Lab) -> None:
             ("loss", "n2, ring 2"),
             ("loss", "n3, ring 1"),
         }
-        wait(lambda: findings(doctor(lab)[1], "fault") - _election_findings(lab) == expected)
+        # On a busy machine, one run of the command with its TLS handshakes takes most of a minute.
+        wait(
+            lambda: findings(doctor(lab)[1], "fault") - _election_findings(lab) == expected,
+            within_s=180,
+        )
         assert doctor(lab)[0] == 2
         output = lab.hamgr(LOCAL, "doctor").stdout
         assert "FAULT  requirements: ring_down/2: " in output
