@@ -38,6 +38,7 @@ def findings(report: dict[str, Any], severity: str) -> set[tuple[str, str]]:
     }
 
 
+@pytest.mark.timeout(600)
 def test_doctor_reports_exactly_the_injected_faults(lab: Lab) -> None:
     lab.hamgr(LOCAL, "status", "--wait", "60")
     for node in lab.nodes:
