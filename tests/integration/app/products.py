@@ -492,13 +492,16 @@ class Wordpress(Product):
         rules += "<Files *>\nRequire all granted\n</Files>\n"
         code = "<?php echo 6 * 7;"
         files = {"a.php": code, "b.phar": code, "private/.htaccess": "Deny from all\n"}
+        files |= {"settings.php.before-hamgr": code}
         files |= {"private/c": "", "open/.htaccess": rules, "open/d.php": code, "open/e": code}
         for name, text in files.items():
             path = f"{self.CONTENT}/uploads/{name}"
             script = f"mkdir -p $(dirname {path}); cat >{path}"
             node.run(f"printf %s '{text}' | sh /etc/hamgr/apps/crm/run sh -c '{script}'")
         uploads = "/wp-content/uploads"
-        for path in (*denied, *(f"{uploads}/{n}" for n in ("a.php", "b.phar", "private/c"))):
+        for name in ("a.php", "b.phar", "private/c", "settings.php.before-hamgr"):
+            denied.append(f"{uploads}/{name}")
+        for path in denied:
             with pytest.raises(OSError, match="HTTP status 403"):
                 browser.request(path)
         for name in ("d.php", "e"):
