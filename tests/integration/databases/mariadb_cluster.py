@@ -23,6 +23,8 @@ from tests.lab.lab import Lab
 
 SCORE, WAITING = "master-app-db", "app-db-waiting-for-first-master"
 USER, PASSWORD = "repl", "secret"
+REJOIN_S = 6 * LONG_WAIT_S
+"""The time in which a rebooted node starts its agent and its server, and replicates."""
 ADDRESSES = {name: f"10.77.1.1{name[1:]}" for name in NODES}
 CONFIGURATION = """[mariadbd]
 log-bin = bin
@@ -183,7 +185,7 @@ class Cluster(NamedTuple):
             lambda: (
                 self.lab.nodes[node].tail("agent") + self.sql(node, "show slave status\\G", node)
             ),
-            LONG_WAIT_S,
+            REJOIN_S,
         )
 
     def wait_for_sum(self, node: str, total: str) -> None:
