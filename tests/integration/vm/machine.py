@@ -18,7 +18,8 @@ from tests.integration.vm.kit import BootFiles
 
 BOOT_S = 240
 """A boot takes about 20 s on an idle host and 80 s on a busy one."""
-ANSWER_S = 180
+ANSWER_S = 480
+"""The start of the agent has taken 170 s on a busy host."""
 BOOTED = re.compile(rb"@booted (\S+)\r?\n")
 HOST = "10.0.2.2"
 """The address of the host's loopback interface in QEMU's user networking."""

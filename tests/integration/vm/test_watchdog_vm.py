@@ -5,13 +5,13 @@ import pytest
 from tests.integration.vm.kit import kit
 from tests.integration.vm.node import Node, zookeeper
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3000)]
 
-RESET_S = 60
-"""How long to wait for a reset; much longer than any watchdog timeout used here."""
-DRIVERS = {"softdog": (20,), "i6300esb": (8, "i6300esb")}
+RESET_S = 200
+"""How long to wait for a reset; more than twice any watchdog timeout used here."""
+DRIVERS = {"softdog": (90,), "i6300esb": (8, "i6300esb")}
 """The timeout in seconds and the QEMU device of each driver. The softdog timeout must cover `hamgr
-agent --cleanup`, and Python can take 10 s to start in the VM.
+agent --cleanup`, which takes more than 20 s in the VM if the host is busy.
 """
 
 
