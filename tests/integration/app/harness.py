@@ -118,6 +118,15 @@ class App:
             self.cluster.wait_healthy()
         staff.assert_nothing_lost()
 
+    def delete_kept_data(self) -> None:
+        """Delete the databases that restores have replaced, as the manual says.
+
+        Each has about 300 MB of WAL. After four, a node lacks the room for the proxy's buffer, and
+        the cluster stays degraded.
+        """
+        kept = "/var/lib/postgresql/*/*.kept-* /var/lib/mysql*/.hamgr-kept-*"
+        self.cluster.site.each(lambda node: node.run(f"rm -rf {kept}"))
+
     def servers(self) -> list[Node]:
         """Return the nodes that should run the servers."""
         return [self.holder("app")] if self.product.single_server else self.cluster.members

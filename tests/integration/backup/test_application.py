@@ -78,14 +78,8 @@ def installed(
 def app(installed: App) -> App:
     installed.cluster.site.heal()
     installed.cluster.wait_healthy()
-    delete_kept_data(installed)
+    installed.delete_kept_data()
     return installed
-
-
-def delete_kept_data(app: App) -> None:
-    """Delete what restores have replaced, as the manual says. Seven copies fill a node's disk."""
-    kept = "/var/lib/postgresql/*/*.kept-* /var/lib/mysql*/.hamgr-kept-*"
-    app.cluster.site.each(lambda node: node.run(f"rm -rf {kept}"))
 
 
 def front_page(browser: Browser) -> tuple[int, str | None]:
@@ -278,7 +272,7 @@ def test_restores_after_random_faults_have_the_state_of_their_time(app: App) -> 
     for at in (end, *random.Random(seed).sample(seconds, 3)):
         node.run(restore_command(at), RESTORE_S)
         ledger.assert_state(app.log_in(), at, INTERVAL_S)
-        delete_kept_data(app)
+        app.delete_kept_data()
         print(format_time(int(time.time())), "restored", format_time(at))  # noqa: T201
 
 

@@ -42,6 +42,7 @@ def installed() -> Iterator[App]:
 def app(installed: App) -> App:
     installed.cluster.site.heal()
     installed.cluster.wait_healthy()
+    installed.delete_kept_data()
     return installed
 
 
