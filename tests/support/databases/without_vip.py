@@ -250,6 +250,7 @@ def check_power_cut(site: WithoutVip) -> None:
         site.holder(other_than=former)
         assert running.exception(5)
     former.power_on()
+    former.wait_booted()
 
 
 def check_idle_scheduler(site: WithoutVip) -> None:
