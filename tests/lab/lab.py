@@ -52,6 +52,8 @@ from tests.lab.spec import (
 )
 
 _SETTLED_WITHIN_S = 30.0
+_FORMED_WITHIN_S = 90.0
+"""On a busy machine, ZooKeeper's servers answer slowly during their first minute."""
 _POLL_INTERVAL_S, _POLL_INTERVAL_MAX_S = 0.02, 1.0
 _AT_ONCE_MAX = 7
 """If more agents start at once, their real-time priority leaves ZooKeeper no CPU time to start."""
@@ -398,7 +400,7 @@ class Lab:
             progress("ZooKeeper is up; waiting for the cluster to form")
             for name in self.spec.members:
                 self._node(name).wait_agent()
-            self.wait_settled()
+            self.wait_settled(_FORMED_WITHIN_S)
 
     @staticmethod
     def _timed(action: Callable[[], None]) -> Instant:

@@ -51,7 +51,7 @@ STICKY = (
 """Settings of batch, whose stickiness exceeds its preference for n2."""
 SLOW = hook_toml("db", "dbs").replace('start_timeout = "2s"', 'start_timeout = "60s"')
 """The service of db, with a start timeout long enough to query the status while it hangs."""
-GROUPS = "".join(
+_GROUPS = "".join(
     (
         group_toml("app", "n1 n2 n3", f'vips = ["10.77.1.100/24"]\n{NO_STOP_WAIT}'),
         hook_toml("app", "apps"),
@@ -70,8 +70,9 @@ GROUPS = "".join(
         group_toml("batch", "n2 n1 n3", STICKY),
         hook_toml("batch", "batchs"),
     )
-).replace('stop_timeout = "2s"', 'stop_timeout = "10s"')
-"""On a busy machine, a shorter timeout would repeat a stop, which the tests count."""
+)
+GROUPS = _GROUPS.replace('_timeout = "2s"', '_timeout = "10s"')
+"""On a busy machine, a shorter timeout would move a group, or repeat a stop, which tests count."""
 EXCLUSIVE = ("app", "app2", "db", "web", "batch")
 INITIAL = {"app": "n1", "app2": "n2", "db": "n1", "web": "n1", "batch": "n2"}
 NODES = ("n1", "n2", "n3")
