@@ -156,10 +156,14 @@ def test_single_server_is_adopted_despite_an_error_and_power_cuts(
     sessions = [adoption.log_in() for _ in range(2)]
     with users.working(sessions) as staff, ThreadPoolExecutor() as pool:
         # Another node fails just as the database restarts, and the new servers cannot start.
-        began, (server,) = time.monotonic(), n1.processes(old.database_process)
+        # A new backend has its server's command line at first, so several processes can match.
+        began, server = time.monotonic(), set(n1.processes(old.database_process))
+        assert server
         command = adoption.command(f"--set 'settings.{key}={wrong}'")
         run = pool.submit(n1.attempt, command, INSTALL_S)
-        wait_for(lambda: server not in n1.processes(".") or run.done(), "the restart", INSTALL_S)
+        wait_for(
+            lambda: server.isdisjoint(n1.processes(".")) or run.done(), "the restart", INSTALL_S
+        )
         assert not run.done(), run.result()
         n3.power_off()
         try:
