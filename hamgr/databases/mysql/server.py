@@ -7,10 +7,11 @@ import json
 import shutil
 import socket
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from uuid import uuid4
 
 import pymysql
@@ -39,6 +40,7 @@ from hamgr.databases.mysql.tls import GroupTls
 from hamgr.databases.runtime.inspection import Inspection
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError, run
+from hamgr.databases.runtime.unit_client import UnitClient
 from hamgr.databases.self_electing.evidence import CommitBlockedError
 from hamgr.databases.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, OnlineJoinServer
 from hamgr.databases.self_electing.settings import DATABASE_USER
@@ -52,6 +54,8 @@ from hamgr.model.database.summary import (
 )
 from hamgr.model.types import NodeName
 from hamgr.waiting import wait_while
+
+_Result = TypeVar("_Result")
 
 JOIN_S = 180.0
 """The timeout of statements that wait for the group. The server gives up a join after a minute."""
@@ -84,9 +88,8 @@ SELECT @@gtid_executed, @@server_uuid, @@super_read_only,
   (SELECT MAX(view_id) FROM performance_schema.replication_group_member_stats
    WHERE member_id = @@server_uuid)
 """
-# The asking session has the extra connection that the server reserves for an administrator.
 _IS_FULL = """
-SELECT variable_value > @@max_connections FROM performance_schema.global_status
+SELECT variable_value >= @@max_connections FROM performance_schema.global_status
 WHERE variable_name = 'Threads_connected'
 """
 # These variables do not apply to hamgr's account, so its test commits still succeed.
@@ -209,6 +212,33 @@ class MysqlSession:
             self._connection.close()
 
 
+class _LastingSession:
+    """A session for one thread at a time. It stays open, so clients cannot use it up.
+
+    The server reserves only one connection for administrators, and frees it some time after it
+    was closed. Sessions that were opened each second would therefore refuse each other.
+    """
+
+    def __init__(self, connect: Callable[[], MysqlSession]) -> None:
+        self._connect = connect
+        self._session: MysqlSession | None = None
+
+    def run(self, work: Callable[[MysqlSession], _Result]) -> _Result:
+        """Return the result of `work`, which may be repeated. Raises MysqlStatementError."""
+        if self._session is not None:
+            began = time.monotonic()
+            try:
+                return work(self._session)
+            except MysqlStatementError:
+                self._session.close()
+                self._session = None
+                # A connection that fails at once may only have been killed.
+                if time.monotonic() - began >= QUERY_S:
+                    raise
+        self._session = self._connect()
+        return work(self._session)
+
+
 @contextmanager
 def _translated() -> Iterator[None]:
     try:
@@ -228,7 +258,6 @@ class MysqlServer(OnlineJoinServer):
 
     settings: MysqlSettings
     lock_file = "ibdata1"
-    _observer: MysqlSession | None = None
     _log_directories: tuple[Path, ...] = ()
     _donor_problem = ""
     _client_settings: tuple[Any, ...] = ()
@@ -238,6 +267,11 @@ class MysqlServer(OnlineJoinServer):
     """The server was last seen in a group with hamgr's certificates and the stack MYSQL."""
     _loaded = ""
     """The version of those certificates that the server is known to use."""
+
+    def __init__(self, configure: Configure, unit: UnitClient) -> None:
+        super().__init__(configure, unit)
+        self._observer = _LastingSession(partial(self._connect, QUERY_S))
+        self._maintainer = _LastingSession(partial(self._connect, QUERY_S))
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
@@ -264,18 +298,7 @@ class MysqlServer(OnlineJoinServer):
 
     def observe(self) -> BootstrapObservation:
         """Return the state of the running server."""
-        if self._observer is not None:
-            began = time.monotonic()
-            try:
-                return self._observe(self._observer)
-            except MysqlStatementError:
-                self._observer.close()
-                self._observer = None
-                # A connection that fails at once may only have been killed.
-                if time.monotonic() - began >= QUERY_S:
-                    raise
-        self._observer = MysqlSession(self.settings.socket_path, self.password, QUERY_S)
-        return self._observe(self._observer)
+        return self._observer.run(self._observe)
 
     def _observe(self, session: MysqlSession) -> BootstrapObservation:
         # A join that ends between the queries must not make the member look idle.
@@ -337,8 +360,10 @@ class MysqlServer(OnlineJoinServer):
     def renew_certificates(self) -> None:
         """Load new certificates after a change of the cluster keys."""
         if self._follows_keys:
-            with self._session(QUERY_S) as session:
-                self._loaded = self._tls(session).renew(self._loaded)
+            self._maintainer.run(self._renew_certificates)
+
+    def _renew_certificates(self, session: MysqlSession) -> None:
+        self._loaded = self._tls(session).renew(self._loaded)
 
     async def start(self) -> None:
         """Create the data directory if it is empty, and start the server read-only."""
@@ -472,9 +497,12 @@ class MysqlServer(OnlineJoinServer):
                 if section.get(name, {}).get("Value") == unsafe:
                     raise ServerError(f"{file} sets {name} to {unsafe}", "remove that entry")
 
+    def _connect(self, timeout_s: float | None) -> MysqlSession:
+        return MysqlSession(self.settings.socket_path, self.password, timeout_s)
+
     @contextmanager
     def _session(self, timeout_s: float | None) -> Iterator[MysqlSession]:
-        session = MysqlSession(self.settings.socket_path, self.password, timeout_s)
+        session = self._connect(timeout_s)
         try:
             yield session
         finally:
@@ -578,27 +606,31 @@ class MysqlServer(OnlineJoinServer):
 
     def maintain(self) -> None:
         """Admit new members, and find out where the logs are and whether a clone would work."""
-        with self._session(QUERY_S) as session:
-            self._set_peer_options(session)
-            [(binary, relay, redo)] = session.query(_LOGS)
-            self._log_directories = Path(binary).parent, Path(relay).parent, self.data / redo
-            self._donor_problem = "" if session.value(_HAS_CLONE) else _NO_CLONE
+        self._maintainer.run(self._maintain)
+
+    def _maintain(self, session: MysqlSession) -> None:
+        self._set_peer_options(session)
+        [(binary, relay, redo)] = session.query(_LOGS)
+        self._log_directories = Path(binary).parent, Path(relay).parent, self.data / redo
+        self._donor_problem = "" if session.value(_HAS_CLONE) else _NO_CLONE
 
     def measure(self) -> dict[str, str]:
         """Return the lag, the number of transactions, and problems. Also read the settings."""
-        with self._session(QUERY_S) as session:
-            self._client_settings = tuple(session.query(_CLIENT_SETTINGS))
-            is_open = session.value(_STACK) == _XCOM
-            tls_problem = self._tls(session).problem(follows_keys=not is_open)
-            problems = (tls_problem, _OPEN_PORT if is_open else "")
-            details = {ERROR: "; ".join(filter(None, problems))} if any(problems) else {}
-            if session.value(_IS_FULL):
-                details[WARNING] = CONNECTIONS_EXHAUSTED
-            if name := session.value(_REFUSING_VARIABLE):
-                details[WRITE_ERROR] = f"{name} is on; run SET GLOBAL {name} = OFF"
-            for lag, proposed in session.query(_QUEUE):
-                details |= {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
-            details |= schema_change_details(session.query(BLOCKING_STATEMENTS))
+        return self._maintainer.run(self._measure)
+
+    def _measure(self, session: MysqlSession) -> dict[str, str]:
+        self._client_settings = tuple(session.query(_CLIENT_SETTINGS))
+        is_open = session.value(_STACK) == _XCOM
+        tls_problem = self._tls(session).problem(follows_keys=not is_open)
+        problems = (tls_problem, _OPEN_PORT if is_open else "")
+        details = {ERROR: "; ".join(filter(None, problems))} if any(problems) else {}
+        if session.value(_IS_FULL):
+            details[WARNING] = CONNECTIONS_EXHAUSTED
+        if name := session.value(_REFUSING_VARIABLE):
+            details[WRITE_ERROR] = f"{name} is on; run SET GLOBAL {name} = OFF"
+        for lag, proposed in session.query(_QUEUE):
+            details |= {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
+        details |= schema_change_details(session.query(BLOCKING_STATEMENTS))
         return details
 
 
