@@ -20,7 +20,7 @@ from tests.integration.app.harness import AppCluster
 from tests.integration.app.products import TrytonWithFiles
 from tests.integration.app.users import Staff
 from tests.integration.install import images
-from tests.integration.install.nodes import Node, fresh_nodes
+from tests.integration.install.nodes import Node, fresh_nodes, wait_for
 from tests.integration.postgresql import tryton, tryton_cache
 from tests.integration.postgresql.forwarder import forwarded
 from tests.lab.spec import LabError
@@ -131,7 +131,7 @@ def cut_power(cluster: AppCluster, progress: Progress) -> str:
     cluster.site.heal()
     staff.assert_nothing_lost()
     cluster.wait_healthy()
-    _show(former, "hamgr status")
+    _show_healthy_status(former)
     saved = sum(bool(each.reference and not each.error) for each in staff.requests)
     return (
         f"power cut: outage {outage_s:.2f} s  "
@@ -174,6 +174,24 @@ def _longest_gap_s(staff: Staff, since: float) -> float:
     """Return the longest time after `since` in which no request has succeeded."""
     served = sorted(r.ended for r in staff.requests if not r.error and r.ended > since)
     return max(end - start for start, end in pairwise((since, *served)))
+
+
+def _show_healthy_status(node: Node) -> None:
+    """Print the first result of `hamgr status` that is healthy. Raises LabError.
+
+    Some seconds after a node has returned, the leader may make it the successor of a group. The
+    group has none in between (protocol rule 18.8), so a healthy cluster is briefly degraded again.
+    """
+    try:
+        status = wait_for(lambda: _healthy_status(node), "a healthy status")
+    except TimeoutError as error:
+        raise LabError(f"{error}:\n{node.attempt('hamgr status').stdout}") from None
+    click.echo(f"\n{node}# hamgr status\n{status}")
+
+
+def _healthy_status(node: Node) -> str | None:
+    result = node.attempt("hamgr status")
+    return result.stdout if result.returncode == 0 else None
 
 
 def _show(node: Node, command: str, *, may_fail: bool = False) -> str:
