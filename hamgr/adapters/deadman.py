@@ -3,7 +3,8 @@
 If hamgr-deadman.socket is listening, systemd starts the deadman in its own control group, where it
 survives anything that kills the agent's unit. Otherwise the agent starts it as a child. In both
 cases its standard input is a socket to the agent. The agent owns the shared memory page, so a
-replacement deadman finds the current deadline and armed groups.
+replacement deadman finds the current deadline and armed groups. Replacing one that hangs takes
+seconds, so the agent itself kills the services that the deadman has not killed in time.
 """
 
 import asyncio
@@ -25,10 +26,10 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from hamgr import deadman
-from hamgr.adapters.process import cgroup, syscalls
+from hamgr.adapters.process import cgroup, marks, syscalls
 from hamgr.adapters.runtime.periodic import PeriodicTask
 from hamgr.model.events import DeadlineSet
-from hamgr.model.types import Duration, GroupName, Instant
+from hamgr.model.types import SECOND, Duration, GroupName, Instant
 from hamgr.ports import Post
 
 READY_WITHIN_S = 5.0
@@ -216,6 +217,14 @@ class KillRule(NamedTuple):
     """Paths relative to the cgroup v2 mount point."""
 
 
+def agent_kill_delay(after: Duration) -> Duration:
+    """Return when the agent kills a group that the deadman should have killed `after` the expiry.
+
+    `after` is 90% of `stop_within`, and the result is 95% (protocol rule 14.3).
+    """
+    return after * 95 // 90
+
+
 class DeadmanProcess:
     """Controls this agent's deadman process. Implements the Deadman port."""
 
@@ -245,11 +254,10 @@ class DeadmanProcess:
         os.ftruncate(page, deadman.PAGE)
         self._page = memoryview(mmap.mmap(page, deadman.PAGE)).cast("q")
         mount = cgroup.mount_point()
-        self._shared = (
-            page,
-            lock_fd,
-            *(() if mount is None else (os.open(mount, os.O_DIRECTORY | os.O_CLOEXEC),)),
-        )
+        self._mount = None if mount is None else os.open(mount, os.O_DIRECTORY | os.O_CLOEXEC)
+        self._shared = (page, lock_fd, *(() if self._mount is None else (self._mount,)))
+        self._kills: dict[GroupName, asyncio.Task[None]] = {}
+        """The agent's own pending kills. There are none while the lease is valid."""
         self._unconfirmed: dict[int, float] = {}
         self._running: RunningDeadman | None = None
         self.configure(groups)
@@ -332,11 +340,15 @@ class DeadmanProcess:
         which may be sleeping until the old one. If the deadman dies, its replacement sends the
         confirmation.
         """
-        lowered = deadline < self._page[deadman.DEADLINE]
+        previous, now = self._page[deadman.DEADLINE], time.monotonic_ns()
+        if deadline > now:
+            self._cancel_kills(*self._kills)
+        elif previous:
+            self._note_expiry(deadline or min(previous, now))
         self._page[deadman.DEADLINE] = deadline
         if confirm:
             self._request_confirmation(serial)
-        elif lowered:
+        elif deadline < previous:
             self._send(deadman.POKE)
 
     def arm(self, group: GroupName) -> None:
@@ -348,6 +360,7 @@ class DeadmanProcess:
     def disarm(self, group: GroupName) -> None:
         """Stop guarding a group. A VIP removal that is in progress has finished on return."""
         self._page[deadman.ARMED + self._slots[group]] = 0
+        self._cancel_kills(group)
         self._send(deadman.POKE)
         deadline = time.monotonic() + DISARMS_WITHIN_S
         while self._running and self._page[deadman.ACTING]:
@@ -365,6 +378,7 @@ class DeadmanProcess:
     async def close(self) -> None:
         """Stop the deadman. It first removes the VIPs of all groups that are still armed."""
         self.checking.stop()
+        self._cancel_kills(*self._kills)
         if self._supervisor:
             self._supervisor.cancel()
             with suppress(asyncio.CancelledError):
@@ -378,6 +392,36 @@ class DeadmanProcess:
             while self._running:
                 self._receive(running)
             running.release()
+
+    def _note_expiry(self, expired_at: Instant) -> None:
+        """Make sure that the armed groups are killed in time, even if the deadman hangs."""
+        # The deadline is about to become 0. The replacement of a deadman that has not seen it
+        # would otherwise count from its own start, and kill after the successor has started.
+        self._page[deadman.EXPIRED_AT] = expired_at
+        for group in self.armed() - self._kills.keys():
+            rule = self._kill_rule(group)
+            if rule.control_groups and self._mount is not None:
+                kill = self._kill_overdue(group, rule, self._mount, expired_at)
+                self._kills[group] = asyncio.create_task(kill)
+
+    async def _kill_overdue(
+        self, group: GroupName, rule: KillRule, mount: int, expired_at: Instant
+    ) -> None:
+        due = expired_at + agent_kill_delay(rule.after)
+        await asyncio.sleep((due - time.monotonic_ns()) / SECOND)
+        results = [deadman.kill(mount, path) for path in rule.control_groups]
+        if killed := ", ".join(filter(None, results)):
+            logger.warning(
+                "group %s did not stop in time and the deadman is late, so the agent killed %s",
+                group,
+                killed,
+            )
+        await marks.kill([f"/proc/self/fd/{mount}/{path}" for path in rule.control_groups])
+
+    def _cancel_kills(self, *groups: GroupName) -> None:
+        for group in groups:
+            if kill := self._kills.pop(group, None):
+                kill.cancel()
 
     def _load(self, group: GroupName) -> None:
         """Send a group's VIPs and kill rule to the deadman if they have changed."""
@@ -459,6 +503,7 @@ class DeadmanProcess:
             self._last_act = f"{groups} ({cause}, {delay}): {result}"
             logger.warning("the deadman removed the VIPs of group %s", self._last_act)
         elif kind == "killed":
+            self._cancel_kills(facts[0])  # A second kill could end the stop action's next attempt.
             logger.warning(
                 "group %s was still running %s after its lease expired, so the deadman killed %s",
                 *facts,

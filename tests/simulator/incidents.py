@@ -630,6 +630,17 @@ INCIDENTS: dict[str, Incident] = {
         groups=("service",),
         inside=False,
     ),
+    # A partitioned holder cannot stop its services, and only its agent can kill them.
+    "deadman-stalls-with-service": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "stall_deadman", HOLDER, "", 2000),
+            Step(10, "services_hang", HOLDER, "", 2000, 1),
+            Step(20, "isolate", HOLDER, "", 2000),
+        ),
+        groups=("units",),
+        inside=False,
+    ),
     "holder-stalls-until-fenced": Incident(
         (
             BIND_ROLES,

@@ -93,6 +93,7 @@ SAFETY = (
     Mutant(mutants_lease.claims_not_refused, ("nodes-are-cloned",), detected_by=("displaced",)),
     Mutant(mutants_lease.other_boot_confirms_stop, ("partitioned-holder-is-replaced",)),
     Mutant(mutants_lease.other_boot_releases, ("partitioned-holder-is-replaced",)),
+    Mutant(mutants_stop.only_deadman_kills, ("deadman-stalls-with-service",)),
     Mutant(mutants_stop.same_hardware_confirms_stop, ("partitioned-holder-is-copied",)),
     Mutant(
         mutants_stop.rejoined_nodes_fence_at_once,

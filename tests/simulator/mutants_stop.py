@@ -5,6 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from hamgr.adapters import deadman
 from hamgr.engine import controller
 from hamgr.engine.dependencies import must_stop_nonexclusive
 from hamgr.engine.fencing import Fencing
@@ -12,8 +13,13 @@ from hamgr.engine.group import LocalGroup
 from hamgr.engine.leader import planner, requests
 from hamgr.engine.service import LocalService
 from hamgr.engine.view import ClusterView
-from hamgr.model.types import HardwareId, Role
+from hamgr.model.types import SECOND, HardwareId, Role
 from tests.simulator.mutants_lease import patch_attribute
+
+
+def only_deadman_kills(stack: ExitStack) -> None:
+    """The agent does not kill the services that a frozen deadman leaves running (rule 14.3)."""
+    patch_attribute(stack, deadman, "agent_kill_delay", lambda after: 3600 * SECOND)
 
 
 def same_hardware_confirms_stop(stack: ExitStack) -> None:

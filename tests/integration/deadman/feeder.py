@@ -57,7 +57,7 @@ class Feeder:
             deadman.set_deadline(deadline, 5, confirm)
             return deadline
         if command == "deadline_zero":
-            return deadman.set_deadline(0, 6, False)
+            return deadman.set_deadline(0, 6, any(arguments))
         if command == "kill_rule":
             group, after_ms, control_group = arguments
             self.kill_rules[group] = KillRule(int(after_ms * 1e6), (control_group,))

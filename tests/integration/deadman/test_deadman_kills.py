@@ -11,6 +11,7 @@ from uuid import uuid4
 
 import pytest
 
+from hamgr.adapters.deadman import ANSWERS_WITHIN_S
 from hamgr.adapters.process import cgroup
 from tests.integration.deadman.deadman_host import V4, Agent, Node, wait_for_exit
 from tests.support.netns import EVENT_TIMEOUT_S
@@ -141,3 +142,40 @@ def test_replacement_deadman_keeps_stop_deadline(armed, service):
     os.kill(armed.deadman_pid, signal.SIGKILL)
     armed.wait("death")
     assert expired_at + 1_500_000_000 <= service.killed_at() < expired_at + 2_400_000_000
+
+
+def _expire_with_frozen_deadman(agent: Agent, after_ms: int, service: Service) -> int:
+    """End the lease as the engine does, while the deadman cannot see it. Return the time."""
+    agent.call("deadline", 60_000, True)
+    agent.wait("event", "DeadlineSet")
+    agent.call("kill_rule", "crm", after_ms, service.group)
+    agent.call("arm", "crm")
+    os.kill(agent.deadman_pid, signal.SIGSTOP)
+    expired_at = time.monotonic_ns()
+    agent.call("deadline_zero")
+    return expired_at
+
+
+def test_agent_kills_service_while_deadman_is_frozen(armed, service):
+    expired_at = _expire_with_frozen_deadman(armed, AFTER_MS, service)
+    delay_s = (service.killed_at() - expired_at) / 1e9
+    assert AFTER_MS / 1000 <= delay_s < ANSWERS_WITHIN_S
+
+
+@pytest.mark.parametrize("command", [("disarm", "crm"), ("deadline", 60_000, False)])
+def test_agent_kills_no_service_after_a_stop_or_a_new_lease(armed, service, command):
+    _expire_with_frozen_deadman(armed, 1500, service)
+    armed.call(*command)
+    with pytest.raises(subprocess.TimeoutExpired):
+        service.process.wait(2)
+
+
+def test_replacement_of_frozen_deadman_counts_from_the_expiry(armed, service):
+    expired_at = _expire_with_frozen_deadman(armed, 6000, service)
+    armed.call("block_loop", 2)
+    os.kill(armed.deadman_pid, signal.SIGKILL)
+    armed.wait("death")
+    armed.call("deadline_zero", True)
+    armed.wait("event", "serial=6")
+    armed.signal(signal.SIGSTOP)
+    assert expired_at + 6_000_000_000 <= service.killed_at() < expired_at + 7_900_000_000

@@ -7,6 +7,8 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from hamgr.adapters import deadman as deadman_adapter
+from hamgr.engine.cleanup import kill_delay
 from hamgr.model import effects as fx
 from hamgr.model.events import (
     ConfigurationApplied,
@@ -88,6 +90,7 @@ class SimulatedAgent:
         self._unconfirmed: list[int] = []  # deadline serials that the deadman has yet to confirm
         self._deadline: Instant = 0
         self._armed: list[GroupName] = []
+        self._kills: dict[GroupName, Instant] = {}  # the lease expiry of each pending kill
         self._session: SimulatedSession | None = None
         self._addresses: SimulatedAddresses | None = None
         self._incarnation_floor, self._stopping = 0, False
@@ -369,9 +372,32 @@ class SimulatedAgent:
         )
 
     def _set_deadline(self, effect: fx.SetDeadline) -> None:
+        now = self.host.clock.now()
+        if effect.deadline > now:
+            self._kills.clear()
+        elif self._deadline:
+            self._note_expiry(effect.deadline or min(self._deadline, now))
         self._deadline = effect.deadline
         self._unconfirmed += [effect.serial] if effect.confirm else []
         self._feed_deadman()
+
+    def _note_expiry(self, expired_at: Instant) -> None:
+        """Schedule the agent's own kill of each armed group, as `DeadmanProcess` does."""
+        for group in self._armed:
+            after = kill_delay(self._world.stop_within[group])
+            if after and group not in self._kills:
+                self._kills[group] = expired_at
+                due = self.host.clock.world(expired_at + deadman_adapter.agent_kill_delay(after))
+                self._world.scheduler.at(due, self.in_process, self._kill, group, expired_at)
+
+    def _kill(self, group: GroupName, expired_at: Instant) -> None:
+        if self._kills.get(group) == expired_at:
+            self._world.note(self.host.machine, f"AGENT kills {group}")
+            self.host.services.kill(group)
+
+    def cancel_kill(self, group: GroupName) -> None:
+        """Drop the agent's own kill of a group that has stopped, or that the deadman has killed."""
+        self._kills.pop(group, None)
 
     def _feed_deadman(self) -> None:
         serials = tuple(self._unconfirmed)  # includes serials that a dead deadman never confirmed
@@ -395,6 +421,7 @@ class SimulatedAgent:
     def _disarm(self, effect: fx.DisarmDeadman) -> None:
         if effect.group in self._armed:
             self._armed.remove(effect.group)
+        self.cancel_kill(effect.group)
         if self.host.deadman is not None:
             self.host.deadman.disarm(effect.group)
 

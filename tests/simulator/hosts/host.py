@@ -254,6 +254,8 @@ class Host:
         meanwhile.
         """
         if deadman.disarmed[group] == disarmed:
+            if self.agent is not None:
+                self.agent.cancel_kill(group)
             self.services.kill(group)
 
     def fence(self) -> None:
