@@ -71,6 +71,12 @@ def group(node: Node, name: str) -> dict[str, object]:
     return next(dict(each) for each in status(node)["groups"] if each["name"] == name)
 
 
+def assert_active(node: Node, name: str, holder: Node) -> None:
+    row = group(node, name)
+    journal = "journalctl --unit=hamgr --output=short-precise --lines=40"
+    assert row["active"] == [holder.name], f"{row}\n{holder.attempt(journal).stdout}"
+
+
 @contextmanager
 def applied(node: Node, text: str) -> Iterator[None]:
     node.write("former.toml", node.read(FILE))
@@ -129,12 +135,12 @@ def test_node_that_could_not_start_is_reported_and_chosen_last(postgresql: Opera
             wait_reported(first, "rehearsal_failed", expected)
             wait_for(lambda: group(first, "site")["successor"] == third.name, "another successor")
             first.run("hamgr switchover site --yes")
-            assert group(first, "site")["active"] == [third.name]
+            assert_active(first, "site", third)
         finally:
             second.run(INSTALL)
         with kept_full(first, "/run"):  # The units and the proxy start from the reserve.
             first.run(f"hamgr switchover site --to {first} --yes")
-            assert group(first, "site")["active"] == [first.name]
+            assert_active(first, "site", first)
         wait_reported(first, "rehearsal_failed", set())
 
 
