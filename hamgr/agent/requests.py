@@ -23,7 +23,7 @@ from hamgr.model.records import (
     bind_to_incarnation,
     member_path,
 )
-from hamgr.model.types import GroupName, OpKind, Outcome, RequestKind, RequestState
+from hamgr.model.types import SECOND, GroupName, OpKind, Outcome, RequestKind, RequestState
 from hamgr.ports import Coordinator
 
 RETRY_S = 0.2
@@ -32,6 +32,13 @@ DATA_CHECKS = 10
 """How often unusable data is checked again, because a ZooKeeper server may merely lag."""
 SUBMITTED = "request submitted; waiting for the leader"
 
+_STARTING_KINDS = (
+    RequestKind.SWITCHOVER,
+    RequestKind.STANDBY,
+    RequestKind.START,
+    RequestKind.RESTART,
+)
+"""The requests that are done when a group has started on some node."""
 _WRITE_FAILURES = {
     Outcome.REFUSED: "this node is not connected",
     Outcome.CONFLICT: "the cluster has not been initialized yet",
@@ -101,11 +108,23 @@ class RequestSubmitter:
             async with asyncio.timeout(within_s):
                 await self._store(request, progress)
                 progress(SUBMITTED)
-                return await result
+                answered = await result
         except TimeoutError:
             return None
         finally:
             self._watchers.remove(watcher)
+        if answered.state == RequestState.DONE and answered.kind in _STARTING_KINDS:
+            await self._await_heartbeats()
+        return answered
+
+    async def _await_heartbeats(self) -> None:
+        """Wait until the regular heartbeat of each peer has been due.
+
+        The leader can learn of a start up to one interval before this node, as when it runs the
+        group itself. A `hamgr status` that follows the command would show the group as not active.
+        """
+        if engine := self._engine():
+            await asyncio.sleep(engine.view.timing.interval / SECOND)
 
     async def _unusable_data(self) -> str:
         """Return why no leader would answer a request, or ""."""

@@ -1,17 +1,21 @@
 """Tests of submitting operator requests when ZooKeeper writes fail or time out."""
 
 import asyncio
+import time
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.agent import requests
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.requests import SUBMITTED, RequestSubmitter
 from hamgr.control import CommandError, ErrorCode
+from hamgr.engine.engine import Engine
 from hamgr.model.effects import Write
 from hamgr.model.events import RecordRead, WriteAnswered
 from hamgr.model.records import Request
-from hamgr.model.types import Outcome
+from hamgr.model.types import SECOND, Outcome
+from tests.unit.engine.cluster import SPEC, Cluster, settled
 
 pytestmark = pytest.mark.quick
 
@@ -36,22 +40,25 @@ class FakeCoordinator:
 
 
 def submit(
-    *outcomes: Outcome, within_s: float = 5.0
+    *outcomes: Outcome,
+    within_s: float = 5.0,
+    request: Request = REQUEST,
+    engine: Engine | None = None,
 ) -> tuple[Request | None, FakeCoordinator, list[str]]:
     """Submit a request that the leader completes at once. Returns the result and what happened."""
 
     async def scenario() -> tuple[Request | None, FakeCoordinator, list[str]]:
         calls, progress = PendingCalls(), list[str]()
         coordinator = FakeCoordinator(calls, *outcomes)
-        submitter = RequestSubmitter(calls, coordinator)  # type: ignore[arg-type]
+        submitter = RequestSubmitter(calls, coordinator, engine=lambda: engine)  # type: ignore[arg-type]
 
         def on_progress(text: str) -> None:
             progress.append(text)
             if text == SUBMITTED:
-                done = Request(id="r1", kind="down", node="n2", state="done")
+                done = replace(request, state="done")
                 submitter.observe(RecordRead(path="requests/r1", version=1, record=done))
 
-        return await submitter.submit(REQUEST, on_progress, within_s), coordinator, progress
+        return await submitter.submit(request, on_progress, within_s), coordinator, progress
 
     return asyncio.run(scenario())
 
@@ -84,3 +91,12 @@ def test_rejected_write_raises_an_error(outcome: Outcome, reason: str) -> None:
     with pytest.raises(CommandError, match=reason) as caught:
         submit(outcome)
     assert caught.value.code is ErrorCode.ZOOKEEPER_UNAVAILABLE
+
+
+def test_switchover_is_answered_only_when_the_new_holders_heartbeat_is_due() -> None:
+    engine = settled(Cluster(SPEC)).engines["n1"]
+    request = Request(id="r1", kind="switchover", group="g")
+    began = time.monotonic()
+    answer, _, _ = submit(Outcome.DONE, request=request, engine=engine)
+    assert answer is not None and answer.state == "done"
+    assert time.monotonic() - began >= engine.view.timing.interval / SECOND
