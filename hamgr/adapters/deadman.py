@@ -340,7 +340,8 @@ class DeadmanProcess:
         which may be sleeping until the old one. If the deadman dies, its replacement sends the
         confirmation.
         """
-        previous, now = self._page[deadman.DEADLINE], time.monotonic_ns()
+        previous = self._page[deadman.DEADLINE]
+        now = time.monotonic_ns()
         if deadline > now:
             self._cancel_kills(*self._kills)
         elif previous:
