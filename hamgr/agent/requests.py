@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from hamgr.agent.calls import PendingCalls
 from hamgr.control import CommandError, ErrorCode
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import zookeeper_data_problem
+from hamgr.engine.inspect import config_state, zookeeper_data_problem
 from hamgr.model.database.summary import Summary
 from hamgr.model.effects import Op
 from hamgr.model.events import Event, RecordRead
@@ -124,7 +124,7 @@ class RequestSubmitter:
         group itself. A `hamgr status` that follows the command would show the group as not active.
         """
         if engine := self._engine():
-            await asyncio.sleep(engine.view.timing.interval / SECOND)
+            await asyncio.sleep(config_state(engine).spec.timing.interval / SECOND)
 
     async def _unusable_data(self) -> str:
         """Return why no leader would answer a request, or ""."""
