@@ -12,7 +12,12 @@ from msgspec.structs import replace
 
 from hamgr.control import MonotonicPeriod, Outage, OutageCause, Timeline
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import current_heartbeats, groups_in_maintenance, node_and_spec
+from hamgr.engine.inspect import (
+    current_heartbeats,
+    groups_in_maintenance,
+    node_and_spec,
+    unsent_heartbeat,
+)
 from hamgr.model.effects import Effect, Log, SendHeartbeat
 from hamgr.model.events import Event, HeartbeatReceived
 from hamgr.model.heartbeat import GroupReport, Heartbeat
@@ -89,6 +94,12 @@ class TimelineRecorder:
                 changed |= self._has_changed(effect.to, effect.heartbeat)
             elif isinstance(effect, Log):
                 changed = True
+        # The only node of a cluster sends no heartbeats, so examine the one that it would send.
+        # Otherwise it would seem never to have observed anything: the report would have no data,
+        # and a restart of a group would cause no notice.
+        if (engine := self._engine()) and (own := unsent_heartbeat(engine, now)):
+            self._confirm(now, own)
+            changed |= self._has_changed("", own)
         if changed and self._changed_at is None:
             self._changed_at = now
             self._defer(self._evaluate)

@@ -654,6 +654,11 @@ def current_heartbeats(engine: Engine, now: Instant) -> tuple[Heartbeat, ...]:
     return (engine.heartbeats.own(now), *engine.view.detector.reachable_heartbeats(now))
 
 
+def unsent_heartbeat(engine: Engine, now: Instant) -> Heartbeat | None:
+    """Return the local node's heartbeat if there is no peer to send it to, and otherwise None."""
+    return None if engine.view.detector.peers else engine.heartbeats.own(now)
+
+
 def groups_in_maintenance(engine: Engine) -> set[GroupName]:
     """Return the groups that are entering, in or leaving maintenance according to the plan."""
     groups = engine.view.plan.groups if engine.view.plan is not None else {}

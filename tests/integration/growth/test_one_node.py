@@ -1,19 +1,25 @@
 """One command makes a single machine a complete installation, which no fault leaves down."""
 
+import json
 import signal
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
+from hamgr.options.times import format_time
 from tests.integration.app.adoption import Adoption
 from tests.integration.app.backups import last_drill, lose_attachment, restore_command
 from tests.integration.app.harness import INSTALL_S, LOCAL_BACKUP, App, fresh_machines
 from tests.integration.app.single_servers import SINGLE_SERVERS
 from tests.integration.install.cluster import problem_codes, status
-from tests.integration.install.nodes import Node, wait_for
+from tests.integration.install.nodes import CLIENT_ADDRESS, Node, wait_for
 from tests.integration.upgrade.versions import Versions, assert_only_maintenance, upgrade
+from tests.lab import netns
+from tests.soak.database import WEBHOOK_PORT
 from tests.support.limitations import expect, known_limitation
+from tests.unit.web.monitoring.receivers import titles, webhook
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
@@ -209,3 +215,24 @@ def test_one_command_repairs_damaged_zookeeper_data_in_maintenance(app: App, nod
     node.run("hamgr recover --yes", INSTALL_S)
     app.cluster.wait_healthy()
     assert "before-damage" in app.log_in().records()
+
+
+@only_notes
+def test_crashed_database_causes_a_notice_and_counts_as_downtime(app: App, node: Node):
+    with netns.entered(app.cluster.site.switch):
+        inbox = app.cluster.cleanup.enter_context(webhook((CLIENT_ADDRESS, WEBHOOK_PORT)))
+    node.write("receivers", f"json://{CLIENT_ADDRESS}:{WEBHOOK_PORT}/\n", 0o600)
+    app.configure("--alerts receivers")
+    app.cluster.wait_healthy()
+    report = f"hamgr report --json --since {format_time(time.time())}"
+
+    def summary() -> Any:
+        return json.loads(node.run(report))["summary"]
+
+    wait_for(lambda: summary()["uptime_percent"], "the first uptime")
+    node.run(f"systemctl kill --signal=KILL {DATABASE_UNIT}")
+    wait_for(
+        lambda: any("restart/crm-db" in each for each in titles(*inbox.received)), "the notice"
+    )
+    app.cluster.wait_healthy()
+    assert summary()["down_s"] > 0

@@ -3,11 +3,13 @@
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.agent.timeline import TimelineRecorder
 from hamgr.control import OutageCause
 from hamgr.model.effects import Effect
 from hamgr.model.events import Event
+from hamgr.model.spec import GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant
 from tests.unit.engine.cluster import SPEC, Cluster, active, settled
 
@@ -59,3 +61,15 @@ def test_shutdown_does_not_explain_a_later_crash(
         action(cluster, "n1")
         cluster.advance(3 * SECOND)
     assert ("n1" in recorder.timeline(cluster.now).shutdowns) == is_orderly
+
+
+def test_only_node_knows_since_when_it_has_observed() -> None:
+    """Without these periods, the report has no data and a restart causes no notice."""
+    groups = (GroupSpec(name="crm", nodes=("n1",)),)
+    cluster = settled(Cluster(replace(SPEC, nodes=SPEC.nodes[:1], groups=groups)))
+    assert active(cluster) == ["n1"]
+    recorder = _record(cluster, "n1", MILLISECOND)
+    cluster.advance(9 * SECOND)
+    timeline = recorder.timeline(cluster.now)
+    for (period,) in (timeline.running, timeline.online):
+        assert period.end - period.start > 8 * SECOND
