@@ -38,6 +38,7 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.soak import faults, health
 from tests.soak.background import repeating
 from tests.support import s3
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
@@ -91,15 +92,37 @@ def front_page(browser: Browser) -> tuple[int, str | None]:
     return 0, None
 
 
+def change_version_by_hand(app: App, version: str) -> None:
+    script = rf"""sed -i 's/"[1-9]\.0"/"{version}"/' /usr/local/bin/notes"""
+    app.cluster.site.each(lambda each: each.run(f"{script}; systemctl start hamgr-apps"))
+
+
 @pytest.mark.parametrize("installed", ["notes-3"], indirect=True)
 def test_data_of_another_version_is_refused(app: App) -> None:
     site, at = app.cluster.site, moment()
-    script = """sed -i 's/"1.0"/"2.0"/' /usr/local/bin/notes; systemctl start hamgr-apps"""
     with app.judged() as staff:
-        site.each(lambda each: each.run(script))
-        refusal = site.nodes[0].attempt(restore_command(at), RESTORE_S)
-        assert refusal.returncode == 1 and "1.0" in refusal.stderr
+        change_version_by_hand(app, "2.0")
+        refusals = [site.nodes[0].attempt(restore_command(at), RESTORE_S)]
+        # This backup records the new version, which later tests on this cluster restore (L505).
+        site.nodes[0].run("hamgr job run crm-backup/files")
+        refusals.append(site.nodes[0].attempt(restore_command(at), RESTORE_S))
+        assert all(each.returncode == 1 and "1.0" in each.stderr for each in refusals)
     staff.assert_no_failure()
+
+
+@known_limitation("L505")
+@pytest.mark.parametrize("installed", ["notes-3"], indirect=True)
+def test_time_just_after_a_change_by_hand_has_the_new_version(app: App) -> None:
+    node = app.cluster.site.nodes[0]
+    node.run("hamgr group stop crm-backup --yes")
+    change_version_by_hand(app, "3.0")
+    at = moment()
+    node.run("hamgr group start crm-backup")
+    app.cluster.wait_healthy()
+    node.run("hamgr job run crm-backup/files")
+    result = node.attempt(restore_command(at), RESTORE_S)
+    assert not result.returncode or "--accept-version" in result.stderr
+    expect(not result.returncode, "the data of the installed version is restored")
 
 
 def test_restore_returns_rows_and_files_soon_and_behind_a_maintenance_page(app: App) -> None:
