@@ -385,6 +385,13 @@ def test_one_command_recovers_the_application_after_the_loss_of_all_nodes(app: A
     session.write("recovered")
     first.run(f"{command} --old-site-down", INSTALL_S)
     assert "recovered" in session.records()
+    # The database is newer than the files, so the drill reports rows without a file, and advises
+    # deleting them. The rows of the very last uploads are lost too.
+    for each in ledger.attachments[len(saved) :]:
+        with suppress(*ERRORS, ValueError):
+            session.delete(each.name)
+    first.run("hamgr app backup", RESTORE_S)
+    wait_for(lambda: not first.attempt("hamgr drill restore", RESTORE_S).returncode, "a drill", 300)
     cluster.wait_healthy()
     shown = new[1].run("hamgr app backup; hamgr app backup --list; hamgr status -v", 600)
     print(shown)  # noqa: T201
