@@ -93,7 +93,8 @@ def front_page(browser: Browser) -> tuple[int, str | None]:
 
 
 def change_version_by_hand(app: App, version: str) -> None:
-    script = rf"""sed -i 's/"[1-9]\.0"/"{version}"/' /usr/local/bin/notes"""
+    """Another major version would need a migration, and fail the later tests on this cluster."""
+    script = f"""sed -i 's/^VERSION = .*/VERSION = "{version}"/' /usr/local/bin/notes"""
     app.cluster.site.each(lambda each: each.run(f"{script}; systemctl start hamgr-apps"))
 
 
@@ -101,7 +102,7 @@ def change_version_by_hand(app: App, version: str) -> None:
 def test_data_of_another_version_is_refused(app: App) -> None:
     site, at = app.cluster.site, moment()
     with app.judged() as staff:
-        change_version_by_hand(app, "2.0")
+        change_version_by_hand(app, "1.1")
         refusals = [site.nodes[0].attempt(restore_command(at), RESTORE_S)]
         # This backup records the new version, which later tests on this cluster restore (L505).
         site.nodes[0].run("hamgr job run crm-backup/files")
@@ -115,7 +116,7 @@ def test_data_of_another_version_is_refused(app: App) -> None:
 def test_time_just_after_a_change_by_hand_has_the_new_version(app: App) -> None:
     node = app.cluster.site.nodes[0]
     node.run("hamgr group stop crm-backup --yes")
-    change_version_by_hand(app, "3.0")
+    change_version_by_hand(app, "1.2")
     at = moment()
     node.run("hamgr group start crm-backup")
     app.cluster.wait_healthy()

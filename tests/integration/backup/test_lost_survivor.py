@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -54,7 +55,10 @@ def assert_recovery_needs_the_survivors_files(
     late = own.repository().part(FILES)[-1].began
     own.site = NEXT_CLUSTER
     own.back_up()
-    lost_site.examine_site({}, options)
+    # The next cluster has saved only files. With MariaDB, its database may still be missing.
+    refusal = pytest.raises(AppError, match="--accept-former-files")
+    with refusal if product == "mariadb" else nullcontext():
+        lost_site.examine_site({}, options)
     with pytest.raises(AppError, match="--accept-former-files"):
         LostSite.read(access, TEXTS).require_matching_files(late)
 
@@ -66,7 +70,8 @@ def test_mariadb_is_not_paired_with_the_former_files(
     database.mkdir()
     table = replace(writer.archive.table, repository=str(database), stanza="crm", site=SURVIVOR)
     settings = MariadbDriver.worker_settings(replace(writer.settings, backup=table))
-    writer.archive = LogArchive(Mock(secrets=DATABASE_SECRETS, settings=settings))
+    configure = Mock(secrets=DATABASE_SECRETS, settings=settings, run_dir="/nonexistent")
+    writer.archive = LogArchive(configure)
     asyncio.run(writer.archive.create())
     writer.back_up(0)
     assert_recovery_needs_the_survivors_files(own, "mariadb", monkeypatch)
