@@ -5,10 +5,11 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from msgspec import DecodeError, Struct, json
+from msgspec import DecodeError, json
 
 from hamgr import programs
 from hamgr.app.secrets import AppError
+from hamgr.databases.postgresql.pgbackrest.repository import decode_info
 from hamgr.databases.postgresql.pgbackrest.settings import PROGRAM
 
 _READ_S = 120.0
@@ -16,15 +17,6 @@ _READ_S = 120.0
 _OK = 0
 _NO_BACKUP = 2
 _HISTORY = re.compile(r"((\d+\t[0-9A-F]+/[0-9A-F].*|#.*|)\n)+")
-
-
-class _StanzaStatus(Struct):
-    code: int
-
-
-class _StanzaState(Struct):
-    name: str
-    status: _StanzaStatus
 
 
 @dataclass(frozen=True)
@@ -59,7 +51,7 @@ class CatalogCheck:
 
     def _damaged_stanzas(self, root: Path, copied: Collection[str]) -> list[str]:
         text = self._read(root, "info", "--output=json").check().stdout
-        codes = {each.name: each.status.code for each in json.decode(text, type=list[_StanzaState])}
+        codes = {each.name: each.status.code for each in decode_info(text)}
         filled = {
             Path(name).parents[1].name for name in copied if name.endswith("/backup.manifest")
         }

@@ -44,7 +44,7 @@ _UNREADABLE = 99
 
 DECOMPRESSORS = {".zst": "zstd -dc", ".gz": "gzip -dc", ".lz4": "lz4 -dc", ".bz2": "bzip2 -dc"}
 _CONTROL = re.compile(r"[\x00-\x1f]")
-"""With a wrong passphrase, pgBackRest quotes random bytes, and does not escape them in JSON."""
+"""With a wrong key or a damaged file, pgBackRest puts random bytes into its JSON, unescaped."""
 _ITSELF = "."
 """How `repo-ls` names its argument. Plain output has that name only if the argument is a file."""
 _QUIET = ("--log-level-console=off", "--log-level-stderr=error")
@@ -168,6 +168,7 @@ class Stanza(Struct):
     """The output of `pgbackrest info`. The last entry of `db` is the current major version."""
 
     status: _Status
+    name: str = ""
     db: list[_Database] = []
     backup: list[BackupInfo] = []
     repo: list[_Repository] = []
@@ -180,6 +181,11 @@ class Stanza(Struct):
     def as_of(self, backup: BackupInfo) -> "Stanza":
         """Return the stanza without the major versions that have followed a backup."""
         return replace(self, db=[each for each in self.db if each.id <= backup.database.id])
+
+
+def decode_info(output: str) -> list[Stanza]:
+    """Return the stanzas in the output of `pgbackrest info --output=json`. Raises DecodeError."""
+    return json.decode(_CONTROL.sub(" ", output), type=list[Stanza])
 
 
 class _File(Struct):
@@ -231,8 +237,8 @@ class Repository:
         only = [f"--set={label}"] if label else []
         try:
             output = await self._query("info", "--output=json", *only, timeout_s=INFO_TIMEOUT_S)
-            [stanza] = json.decode(_CONTROL.sub(" ", output), type=tuple[Stanza])
-        except DecodeError as error:
+            [stanza] = decode_info(output)
+        except (DecodeError, ValueError) as error:
             raise ServerError(f"pgBackRest describes the repository wrongly: {error}") from None
         if stanza.status.code in _NO_STANZA:
             return None
