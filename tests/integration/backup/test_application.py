@@ -389,6 +389,9 @@ def test_one_command_recovers_the_application_after_the_loss_of_all_nodes(app: A
     # The database is newer than the files, so the drill reports rows without a file, and advises
     # deleting them. The rows of the very last uploads are lost too.
     for each in ledger.attachments[len(saved) :]:
+        with suppress(*ERRORS):
+            if session.download(each.name) == each.content:
+                continue
         with suppress(*ERRORS, ValueError):
             session.delete(each.name)
     first.run("hamgr app backup", RESTORE_S)
