@@ -396,7 +396,8 @@ def test_rotation_fails_until_an_unreachable_member_has_ended_its_sessions(app: 
     # The cluster refuses the command while it elects a leader.
     wait_for(is_named_in_failure, "the failure of the rotation")
     app.log_in().write("rotated without a member")
-    assert is_active(absent, direct)
+    # A Galera member without a quorum restarts, which ends its sessions before it returns.
+    assert has_mariadb(absent) or is_active(absent, direct)
 
     absent.plug()
     wait_for(lambda: not is_active(absent, direct), "the end of the former session")
