@@ -122,7 +122,10 @@ def test_time_just_after_a_change_by_hand_has_the_new_version(app: App) -> None:
     app.cluster.wait_healthy()
     node.run("hamgr job run crm-backup/files")
     result = node.attempt(restore_command(at), RESTORE_S)
-    assert not result.returncode or "--accept-version" in result.stderr
+    if result.returncode:
+        assert "--accept-version" in result.stderr
+        node.run(f"{restore_command(at)} --accept-version", RESTORE_S)
+    app.cluster.wait_healthy()
     expect(not result.returncode, "the data of the installed version is restored")
 
 
