@@ -95,7 +95,8 @@ def test_missing_capabilities_are_named_before_the_first_start(node):
     refused = node.attempt("hamgr config apply --yes")
     assert refused.returncode and "CAP_SYS_ADMIN" in refused.stdout + refused.stderr
 
-    node.run("cp /usr/share/hamgr/hamgr.hooks.conf /etc/systemd/system/hamgr.service.d/")
+    drop_in = "/etc/systemd/system/hamgr.service.d/hooks.conf"
+    node.run(f"install -D -m 0644 /usr/share/hamgr/hamgr.hooks.conf {drop_in}")
     node.run("systemctl daemon-reload; systemctl restart hamgr")
     wait_for(lambda: status(node)["groups"][0]["active"], "the group")
     node.attempt("hamgr config apply --yes --no-rollback")
