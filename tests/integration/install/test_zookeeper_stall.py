@@ -1,9 +1,14 @@
 """The agents repair an ensemble that has stopped committing (ZOOKEEPER-4685)."""
 
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
 import pytest
 
 from tests.integration.install.cluster import Cluster
-from tests.integration.install.nodes import Node
+from tests.integration.install.nodes import Node, wait_for
 
 pytestmark = pytest.mark.nightly
 
@@ -36,7 +41,7 @@ if len(followers) == 2:
     for port in followers:
         time.sleep(0.6)
         nft(f"add rule inet test out tcp dport {port} drop")
-    for _ in range(300):
+    for _ in range(10):
         client.set_async("/test", b"open")
     time.sleep(4)
     nft("delete table inet test")
@@ -50,6 +55,35 @@ def invocation(node: Node) -> str:
     return node.run("systemctl show --property=InvocationID hamgr-zookeeper")
 
 
+def peer_thread(node: Node) -> Path:
+    """Return the directory in /proc of the thread with which the server follows its leader."""
+    for pid in node.processes("^/usr/bin/java "):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):
+                if (thread / "comm").read_text().startswith("QuorumPeer["):
+                    return thread
+    raise AssertionError(f"ZooKeeper is not running on {node}")
+
+
+@contextmanager
+def delayed_confirmation(nodes: Sequence[Node]) -> Iterator[None]:
+    """Make a rejoining follower acknowledge the open transactions before it confirms the leader.
+
+    The confirming thread first wakes the acknowledging one, and then nearly always finishes before
+    it on a fast machine. It is therefore paused for 30 ms after each call of futex(2).
+    """
+    followers = [node for node in nodes if not node.run("ss -Htln 'sport = :2888'")]
+    threads = [*map(peer_thread, followers)]
+    options = ("--output=/dev/null", "--trace=futex", "--inject=futex:delay_exit=30ms", "--quiet")
+    with subprocess.Popen(["strace", *options, *(f"--attach={e.name}" for e in threads)]) as tracer:
+        try:
+            states = [thread / "status" for thread in threads]
+            wait_for(lambda: all("TracerPid:\t0" not in s.read_text() for s in states), "strace")
+            yield
+        finally:
+            tracer.terminate()
+
+
 @pytest.mark.timeout(1500)
 def test_writes_resume_after_both_followers_have_rejoined(cluster: Cluster):
     nodes = cluster.site.nodes
@@ -61,7 +95,8 @@ def test_writes_resume_after_both_followers_have_rejoined(cluster: Cluster):
         for _ in range(ATTEMPTS):  # The defect is a race between two threads of each follower.
             for node in nodes:
                 node.write("interruption.py", INTERRUPTION)
-                node.run(f"{PYTHON} interruption.py {node.address}", timeout_s=300)
+                with delayed_confirmation(nodes):
+                    node.run(f"{PYTHON} interruption.py {node.address}", timeout_s=300)
             cluster.wait_healthy()
             if [*map(invocation, nodes)] != before:
                 return
