@@ -653,6 +653,10 @@ async def _perform(server: SelfElectingServer, step: BootstrapStep) -> str:
             case BootstrapStep(Action.LEAVE):
                 await server.leave()
             case BootstrapStep(Action.SET_ASIDE):
+                # Stop the server although none was observed, because an interrupted start can still
+                # launch one. It would write to the files that are being moved, or create a part of
+                # a database in the emptied directory, which no later start could open.
+                await server.stop()
                 await run_blocking(server.set_aside)
             case _:
                 await server.enter(step)

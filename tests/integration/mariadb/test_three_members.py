@@ -402,6 +402,22 @@ def test_member_with_given_up_commits_keeps_them_and_stays_outside(cluster: Gale
     assert any(writer.file(cluster.data_volume).glob(".hamgr-kept-*/crm/ledger.ibd"))
 
 
+def test_operator_continues_without_a_member_that_cannot_recover_from_a_power_cut(cluster: Galera):
+    holder, (intact, damaged) = cluster.holder(), cluster.replicas()
+    cluster.site.power_off()
+    with (damaged.disks[cluster.data_volume].path / "ib_logfile0").open("r+b") as log:
+        log.write(b"damaged!" * 2048)
+    cluster.site.each(Node.power_on)
+    cluster.wait_for_operator(holder, intact)
+    wait_for(lambda: "InnoDB" in cluster.member(damaged).get("problem", ""), "the cause")
+    assert not any(node.has_address(VIP) for node in cluster.nodes)
+    newest = wait_for(lambda: cluster.summary(holder).get("newest"), "the newest member")
+    holder.run(f"hamgr database accept-loss crm {newest} --yes")
+    cluster.assert_nothing_lost()
+    holder.run(f"hamgr database reinit crm {damaged} --yes")
+    cluster.assert_recovered()
+
+
 def test_changes_of_a_standalone_server_are_noticed_and_a_copy_survives_power_cuts(cluster: Galera):
     node = cluster.replicas()[0]
     node.run("systemctl stop hamgr; systemctl unmask mariadb; systemctl start mariadb")

@@ -16,12 +16,14 @@ from hamgr.databases.bootstrap.membership import (
     Action,
     BootstrapObservation,
     BootstrapReport,
+    BootstrapStep,
     SelfElectingMember,
 )
 from hamgr.databases.mariadb.driver import MariadbDriver
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.mysql.server import MysqlServer
 from hamgr.databases.self_electing import server as servers
+from hamgr.databases.self_electing import worker
 from hamgr.drivers.base import ActionResult
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.effects import RunService
@@ -77,6 +79,20 @@ def test_shutdown_that_hangs_is_killed(server, process):
     process.send_signal(signal.SIGSTOP)
     asyncio.run(server.stop())
     assert process.wait() == -signal.SIGKILL
+
+
+def test_data_is_set_aside_only_after_an_interrupted_start_has_ended(server, process):
+    running_pid = server.pid
+    server.pid = lambda: 0
+
+    async def start_late():
+        server.pid = running_pid
+
+    server._unit.wait_for_start = start_late
+    exit_statuses = []
+    server.set_aside = lambda: exit_statuses.append(process.poll())
+    assert not asyncio.run(worker._perform(server, BootstrapStep(Action.SET_ASIDE)))
+    assert exit_statuses and None not in exit_statuses
 
 
 @pytest.mark.parametrize("has_progress", [False, True])
