@@ -30,15 +30,25 @@ from tests.support.file_backups import SavedApplication
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 own, writer, machine = files.own, mariadb.writer, postgresql.machine
 
-WEEKS = (1, 32, 37, 42, 47, 52)
-"""No two are in one month. The last point is within the retention, and four more must stay."""
-EXPIRED, OLDEST = WEEKS[:2]
-JUMP_WEEK = 42
 BEGAN = time.time()
 
 
 def point(week: int) -> int:
     return next_point(BEGAN) + week * WEEK_S
+
+
+def first_of_month(week: int) -> int:
+    """Return the first week whose point is in the same month as that of `week`."""
+    return week - (time.gmtime(point(week)).tm_mday - 1) // 7
+
+
+WEEKS = (1, *map(first_of_month, (32, 37, 42, 47, 52)))
+"""No two are in one month. The last point is within the retention, and four more must stay.
+
+A backup during the jump of the clock can add the next week's point, which must not begin a month.
+"""
+EXPIRED, OLDEST = WEEKS[:2]
+JUMP_WEEK = WEEKS[3]
 
 
 def calendar() -> Iterator[tuple[int, int, int]]:
