@@ -412,7 +412,9 @@ def test_operator_continues_without_a_member_that_cannot_recover_from_a_power_cu
     wait_for(lambda: "InnoDB" in cluster.member(damaged).get("problem", ""), "the cause")
     assert not any(node.has_address(VIP) for node in cluster.nodes)
     newest = wait_for(lambda: cluster.summary(holder).get("newest"), "the newest member")
-    holder.run(f"hamgr database accept-loss crm {newest} --yes")
+    # The command is refused while the damaged member tries another start.
+    accept = f"hamgr database accept-loss crm {newest} --yes"
+    wait_for(lambda: not holder.attempt(accept).returncode, "the command to be accepted")
     cluster.assert_nothing_lost()
     holder.run(f"hamgr database reinit crm {damaged} --yes")
     cluster.assert_recovered()
