@@ -6,9 +6,11 @@ event loop must not call them, except with `durable=False` for a file in memory.
 """
 
 import errno
+import fcntl
 import os
 import shutil
 import stat
+import struct
 from collections.abc import Container, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -20,6 +22,10 @@ RESERVE = ".hamgr-reserve"
 START_BYTES = 64 << 10
 """The space in /run that systemd and a server need for a start."""
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+# See ioctl_iflags(2).
+_GET_FLAGS = 0x80086601
+_SET_FLAGS = 0x40086602
+_SYNCHRONOUS = 0x8
 
 
 def write_file(
@@ -139,6 +145,31 @@ def is_mount_point(path: str | Path) -> bool:
     table = os.fsdecode(Path("/proc/thread-self/mountinfo").read_bytes())
     is_listed = any(line.split(" ")[4:5] == [str(path)] for line in table.split("\n"))
     return is_listed and os.path.isdir(path)
+
+
+def is_synchronous(path: Path) -> bool:
+    """Return whether a file or directory has the attribute of `set_synchronous`."""
+    with _opened(str(path), os.O_RDONLY) as descriptor:
+        return bool(_flags(descriptor) & _SYNCHRONOUS)
+
+
+def set_synchronous(path: Path | str, *, is_set: bool, follows_link: bool = False) -> None:
+    """Do what `chattr +S` or `chattr -S` does.
+
+    With the attribute, each write is durable when it completes. New entries of a directory get it
+    too.
+    """
+    descriptor = os.open(path, os.O_RDONLY if follows_link else os.O_NOFOLLOW)
+    try:
+        flags = _flags(descriptor)
+        flags = flags | _SYNCHRONOUS if is_set else flags & ~_SYNCHRONOUS
+        fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("I", flags))
+    finally:
+        os.close(descriptor)
+
+
+def _flags(descriptor: int) -> int:
+    return int(struct.unpack("I", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(4)))[0])
 
 
 def sync_directory(path: Path) -> None:

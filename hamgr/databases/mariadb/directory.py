@@ -5,16 +5,18 @@ import re
 import shutil
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from hamgr.files import sync_directory, sync_tree, write_file
+from hamgr.files import is_synchronous, set_synchronous, sync_directory, sync_tree, write_file
 
 PREVIOUS = ".hamgr-previous"
 WORK = ".hamgr-work"
 """The directory for restic's cache and for temporary copies."""
 _NO_HISTORY = "00000000-0000-0000-0000-000000000000"
 _TABLE_FILE = re.compile(r"ibdata\d+|undo\d+|.*\.(ibd|M[AY][DI])")
+_SHARED_TABLESPACE = re.compile(r"ibdata\d+|undo\d+")
 _ARIA_DEFINITION = re.compile(rb"\xfe\x01.\x2a", re.DOTALL)
 """The beginning of a .frm file: its magic number, its version and DB_TYPE_ARIA."""
 
@@ -239,6 +241,21 @@ class DataDirectory:
             and _ARIA_DEFINITION.match(path.read_bytes())
         }
 
+    def make_tablespaces_synchronous(self) -> None:
+        """Make each write to InnoDB's data files durable when it completes (rule M32).
+
+        A new table inherits that from its schema's directory, so the tables are listed only for a
+        new schema. The data directory itself must not get the attribute, because it would slow down
+        the binary log and a state transfer. Raises no error for a file system without it.
+        """
+        for path in self._path.iterdir():
+            is_schema = not path.name.startswith(".") and path.is_dir()
+            if is_schema or _SHARED_TABLESPACE.fullmatch(path.name):
+                # If a table is dropped meanwhile, the next call repeats its schema.
+                with suppress(OSError):
+                    if not is_synchronous(path):
+                        _make_synchronous(path)
+
     def has_only_transactional_tables(self) -> bool:
         """Return whether the users have no MyISAM or Aria table, which a crash can set back."""
         return all(path.parent.name in ("mysql", "sys") for path in self._path.glob("*/*.M[AY]D"))
@@ -255,3 +272,10 @@ class DataDirectory:
                             size += status.st_blocks * 512
                             modified = max(modified, status.st_mtime_ns)
         return Usage(size, modified)
+
+
+def _make_synchronous(path: Path) -> None:
+    # The directory follows its tables, so that an interrupted call is repeated. The second listing
+    # finds a table that was created in between.
+    for each in chain(path.glob("*.ibd"), [path], path.glob("*.ibd")):
+        set_synchronous(each, is_set=True, follows_link=True)

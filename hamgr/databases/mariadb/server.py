@@ -390,6 +390,7 @@ class MariadbServer(SelfElectingServer):
         """Create or recover the data, and start the server outside the cluster."""
         await run_blocking(self._check_supported)
         await self._initialize()
+        await run_blocking(self._directory.make_tablespaces_synchronous)
         logs = await run_blocking(lambda: binlog.files(self.data))
         position = await self._recover()
         # A state transfer could repeat an interrupted schema change in the log, so only a member
@@ -607,6 +608,7 @@ class MariadbServer(SelfElectingServer):
         if self._seen.phase not in WORKING:
             raise ServerError(self._seen.problem)
         await run_blocking(self._take_vote)
+        await run_blocking(self._directory.make_tablespaces_synchronous)  # They may be a new copy.
         await run_blocking(lambda: self._scan(every_s=0))
         try:
             await upgrade_tables(settings, await run_blocking(self._version))
@@ -669,6 +671,7 @@ class MariadbServer(SelfElectingServer):
         has_ancestors = self._seen.phase is ServerPhase.PRIMARY and self._ancestors[history]
         if has_ancestors and not state.ancestors(session, history):
             self._save_ancestors()
+        self._directory.make_tablespaces_synchronous()
 
     def renew_certificates(self) -> None:
         """Have Galera load the certificates of the current cluster keys."""

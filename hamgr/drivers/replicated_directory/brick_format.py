@@ -8,7 +8,6 @@ All functions need root, and raise OSError.
 """
 
 import errno
-import fcntl
 import itertools
 import os
 import re
@@ -25,6 +24,7 @@ from msgspec import Struct
 from hamgr import programs
 from hamgr.drivers.replicated_directory.brick_walk import entries, path_of
 from hamgr.drivers.replicated_directory.volume import SERVER
+from hamgr.files import set_synchronous
 from hamgr.programs import Unlimited
 from hamgr.read_ahead import read_ahead, request_content
 
@@ -46,10 +46,6 @@ _UNFLUSHED_BYTES_MAX = 128 << 20
 also take its disk for hung, and suspend its brick."""
 _ENTRY_BYTES = 4096
 _HANDLES_PER_DIRECTORY = 1000
-# See ioctl_iflags(2).
-_GET_FLAGS = 0x80086601
-_SET_FLAGS = 0x40086602
-_SYNCHRONOUS = 0x8
 
 
 class BrickEntry(Struct, frozen=True, kw_only=True, array_like=True):
@@ -344,17 +340,6 @@ def _make_synchronous(directory: Path | str, on_step: Callable[[], None]) -> Non
                 _make_synchronous(child.path, on_step)
             if is_directory or child.is_file(follow_symlinks=False):
                 set_synchronous(child.path, is_set=True)
-
-
-def set_synchronous(path: Path | str, *, is_set: bool, follows_link: bool = False) -> None:
-    """Do what `chattr +S` or `chattr -S` does. Acknowledged writes are durable only with it."""
-    descriptor = os.open(path, os.O_RDONLY if follows_link else os.O_NOFOLLOW)
-    try:
-        (flags,) = struct.unpack("I", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(4)))
-        flags = flags | _SYNCHRONOUS if is_set else flags & ~_SYNCHRONOUS
-        fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("I", flags))
-    finally:
-        os.close(descriptor)
 
 
 def _merge(source: Path, target: Path, on_step: Callable[[], None]) -> None:

@@ -28,6 +28,7 @@ from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_
 from hamgr.drivers.replicated_directory.growth_state import GrowthPhase, GrowthProgress
 from hamgr.drivers.replicated_directory.tree_copy import TreeCopy, require_copyable
 from hamgr.drivers.replicated_directory.volume import PLAIN, SWITCH, SWITCH_LOCK, Volume
+from hamgr.files import set_synchronous
 from hamgr.waiting import wait_until, wait_while
 
 PASS_MAX_S = 5.0
@@ -52,7 +53,7 @@ class _Growth:
         volume = self._volume
         records = volume.directory / volumes.GROWTH
         files.make_directory(records)
-        brick_format.set_synchronous(records, is_set=False)
+        set_synchronous(records, is_set=False)
         file = records / "entries"
         with (
             marking.mounted(volume, "growth", volumes.mount_volfile(volume), marks=False) as mount,

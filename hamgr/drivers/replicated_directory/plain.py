@@ -24,7 +24,7 @@ from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_
 from hamgr.drivers.replicated_directory.copies import Copy
 from hamgr.drivers.replicated_directory.transfer import DISCARDED_PREFIX
 from hamgr.drivers.replicated_directory.volume import COPY_STATE, PLAIN, Volume
-from hamgr.files import remove_tree
+from hamgr.files import remove_tree, set_synchronous
 from hamgr.model.errors import HamgrError
 
 _DISCARDED = "discarded"
@@ -126,7 +126,7 @@ def _create(directory: Path, account: pwd.struct_passwd) -> None:
     new = directory / f"{PLAIN}.new"
     files.make_directory(new)
     with suppress(OSError):  # Not every file system has this attribute.
-        brick_format.set_synchronous(new, is_set=False)
+        set_synchronous(new, is_set=False)
     os.chown(new, account.pw_uid, account.pw_gid)
     files.sync_directory(new)
     new.rename(directory / PLAIN)
@@ -190,7 +190,7 @@ def _remove_attributes(top: Path) -> None:
         with suppress(FileNotFoundError, NotADirectoryError), opened(top, path) as descriptor:
             entry = path_of(descriptor)
             if stat.S_IFMT(os.fstat(descriptor).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
-                brick_format.set_synchronous(entry, is_set=False, follows_link=True)
+                set_synchronous(entry, is_set=False, follows_link=True)
             for name in os.listxattr(entry):
                 if name.startswith(brick_format.ATTRIBUTE_PREFIXES):
                     os.removexattr(entry, name)

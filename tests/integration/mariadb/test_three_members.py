@@ -13,6 +13,7 @@ from pathlib import Path
 import pymysql
 import pytest
 
+from hamgr.files import is_synchronous
 from tests.integration.install.cluster import VIP, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Galera
@@ -325,6 +326,16 @@ def test_dump_of_the_system_schemas_misleads_no_switchover_and_no_bootstrap(clus
     cluster.site.power_off()
     cluster.site.each(Node.power_on, [first, second])
     cluster.wait_for_operator(first, second)
+
+
+def test_tables_of_a_new_schema_become_synchronous_on_all_members(cluster: Galera):
+    holder = cluster.holder()
+    cluster.sql(holder, "CREATE DATABASE fresh", "CREATE TABLE fresh.t (i int PRIMARY KEY)")
+    names = ("ibdata1", "crm/ledger.ibd", "fresh/t.ibd")
+    directories = [node.file(cluster.data_volume) for node in cluster.members]
+    paths = [directory / name for directory in directories for name in names]
+    wait_for(lambda: all(path.exists() and is_synchronous(path) for path in paths), "the attribute")
+    cluster.sql(holder, "DROP DATABASE fresh")
 
 
 def test_member_keeps_its_data_until_a_full_copy_is_complete(cluster: Galera):

@@ -38,7 +38,7 @@ def grow(tmp_path, monkeypatch):
     monkeypatch.setattr(growth.marking, "mounted", mounted)
     monkeypatch.setattr(growth.volumes, "mount_volfile", Mock())
     monkeypatch.setattr(growth_state, "save", lambda _, progress: details.add(progress.detail))
-    monkeypatch.setattr(brick_format, "set_synchronous", Mock())
+    monkeypatch.setattr(growth, "set_synchronous", Mock())
     monkeypatch.setattr(brick_format, "require_tested_version", Mock())
     monkeypatch.setattr(bulk, "lacks_copy", lambda _: False)
 
