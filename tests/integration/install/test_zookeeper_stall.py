@@ -1,6 +1,5 @@
 """The agents repair an ensemble that has stopped committing (ZOOKEEPER-4685)."""
 
-import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -8,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.install.cluster import Cluster
-from tests.integration.install.nodes import Node, wait_for
+from tests.integration.install.nodes import Node
+from tests.integration.install.tracing import traced
 
 pytestmark = pytest.mark.nightly
 
@@ -75,13 +75,8 @@ def delayed_confirmation(nodes: Sequence[Node]) -> Iterator[None]:
     followers = [node for node in nodes if not node.run("ss -Htln 'sport = :2888'")]
     threads = [*map(peer_thread, followers)]
     options = ("--output=/dev/null", "--trace=futex", "--inject=futex:delay_exit=30ms", "--quiet")
-    with subprocess.Popen(["strace", *options, *(f"--attach={e.name}" for e in threads)]) as tracer:
-        try:
-            states = [thread / "status" for thread in threads]
-            wait_for(lambda: all("TracerPid:\t0" not in s.read_text() for s in states), "strace")
-            yield
-        finally:
-            tracer.terminate()
+    with traced([int(thread.name) for thread in threads], *options):
+        yield
 
 
 @pytest.mark.timeout(1500)
