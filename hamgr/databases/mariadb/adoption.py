@@ -3,9 +3,11 @@
 import os
 import re
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 from hamgr.databases.mariadb import checks, options
 from hamgr.databases.mariadb.checks import Query
+from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.mariadb.session import create_user_remedy
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.mysql import variables
@@ -106,6 +108,11 @@ def _obstacles(
     settings: MariadbSettings, running: Mapping[str, str], query: Query
 ) -> Iterator[Obstacle]:
     yield from _other_directories(settings, running)
+    data = Path(settings.data_directory)
+    directory = DataDirectory(data)
+    if not directory.supports_synchronous_files():
+        yield checks.unsynchronized(data)
+    yield from map(checks.external_table, directory.external_tables())
     if running["wsrep_on"] == "ON":
         message = "the server is in a Galera cluster, which cannot change to hamgr's certificates"
         remedy = "stop all its servers, and empty all data directories but that of the last to stop"

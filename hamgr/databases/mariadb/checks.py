@@ -7,6 +7,7 @@ import os
 import pwd
 import shutil
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 from hamgr import programs
@@ -103,6 +104,19 @@ def missing_programs() -> Iterator[Obstacle]:
     for program, package in _PACKAGES.items():
         if not shutil.which(program):
             yield Obstacle("driver", f"{program} is missing", f"install the package {package}")
+
+
+def unsynchronized(path: Path) -> Obstacle:
+    """Return the finding for data that cannot get the attribute of rule M32."""
+    message = f"{path} does not accept `chattr +S`, so a power cut can damage a growing table"
+    return Obstacle("data_directory", message, "move the data to ext4 or XFS")
+
+
+def external_table(name: str) -> Obstacle:
+    """Return the finding for a table with `DATA DIRECTORY`."""
+    message = f"the table {name} is outside the data directory, where a power cut can damage it"
+    remedy = "copy its rows to a table without DATA DIRECTORY, and replace it with that"
+    return Obstacle("driver", message, remedy)
 
 
 def missing_for_arbitrator(settings: MariadbSettings) -> Iterator[Obstacle]:

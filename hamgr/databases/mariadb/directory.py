@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import chain
@@ -241,20 +242,40 @@ class DataDirectory:
             and _ARIA_DEFINITION.match(path.read_bytes())
         }
 
-    def make_tablespaces_synchronous(self) -> None:
+    def make_tablespaces_synchronous(self) -> list[Path]:
         """Make each write to InnoDB's data files durable when it completes (rule M32).
 
         A new table inherits that from its schema's directory, so the tables are listed only for a
         new schema. The data directory itself must not get the attribute, because it would slow down
-        the binary log and a state transfer. Raises no error for a file system without it.
+        the binary log and a state transfer. Returns the files and schemas that refuse it.
         """
+        refused = []
         for path in self._path.iterdir():
             is_schema = not path.name.startswith(".") and path.is_dir()
             if is_schema or _SHARED_TABLESPACE.fullmatch(path.name):
-                # If a table is dropped meanwhile, the next call repeats its schema.
-                with suppress(OSError):
+                try:
                     if not is_synchronous(path):
                         _make_synchronous(path)
+                except FileNotFoundError:
+                    continue  # A table was dropped meanwhile. The next call repeats its schema.
+                except OSError:
+                    if not is_schema or any(path.glob("*.ibd")):  # Unlike lost+found.
+                        refused.append(path)
+        return refused
+
+    def supports_synchronous_files(self) -> bool:
+        """Return whether the file system has the attribute of rule M32. Changes no data file."""
+        with tempfile.TemporaryFile(dir=self._path) as probe:
+            try:
+                set_synchronous(f"/proc/self/fd/{probe.fileno()}", is_set=True, follows_link=True)
+            except OSError:
+                return False
+        return True
+
+    def external_tables(self) -> list[str]:
+        """Return the tables whose files are elsewhere because of `DATA DIRECTORY`, in order."""
+        links = self._path.glob("[!.]*/[!#]*.isl")
+        return sorted(f"{link.parent.name}.{link.stem}" for link in links)
 
     def has_only_transactional_tables(self) -> bool:
         """Return whether the users have no MyISAM or Aria table, which a crash can set back."""

@@ -135,6 +135,7 @@ class MariadbServer(SelfElectingServer):
         self._needs_copy = False
         """Galera has begun a full copy since the member last worked."""
         self._usage = Usage()
+        self._external_tables: list[str] = []
         self._scanned_at = -float("inf")
         self._progress: tuple[Hashable, float] = None, 0.0
         self._transferred: Hashable = None
@@ -336,6 +337,7 @@ class MariadbServer(SelfElectingServer):
     def _scan(self, every_s: float) -> Usage:
         if time.monotonic() - self._scanned_at > every_s:
             self._usage = self._directory.usage()
+            self._external_tables = self._directory.external_tables()
             self._scanned_at = time.monotonic()
         return self._usage
 
@@ -671,7 +673,6 @@ class MariadbServer(SelfElectingServer):
         has_ancestors = self._seen.phase is ServerPhase.PRIMARY and self._ancestors[history]
         if has_ancestors and not state.ancestors(session, history):
             self._save_ancestors()
-        self._directory.make_tablespaces_synchronous()
 
     def renew_certificates(self) -> None:
         """Have Galera load the certificates of the current cluster keys."""
@@ -693,6 +694,11 @@ class MariadbServer(SelfElectingServer):
         self._client_settings = dict(zip(_CLIENT_SETTINGS, values, strict=True))
         member = self.state
         details = {"lag_transactions": str(member.queued), TRANSACTIONS: str(member.local_commits)}
+        # Unlike `maintain`, this also runs in maintenance, when a schema is often loaded anew.
+        if refused := self._directory.make_tablespaces_synchronous():
+            details[WARNING] = str(checks.unsynchronized(min(refused)).finding)
+        if self._external_tables:
+            details[WARNING] = str(checks.external_table(self._external_tables[0]).finding)
         self._unreplicated.poll(member.member if member.is_writable else "")
         if member.is_writable and (table := self._unreplicated.table):
             details[WARNING] = (

@@ -41,6 +41,8 @@ class Standalone(adoption.Adopted, Mariadb):
             self.create_schema(owner)
             self.sql(owner, f"RENAME USER crm TO crm@'{host}'")
         self.sql(owner, "CREATE TABLE crm.old_engine ENGINE MyISAM SELECT 1 AS i")
+        owner.run("install -d -o mysql /srv/tables")
+        self.sql(owner, "CREATE TABLE crm.far (i int PRIMARY KEY) DATA DIRECTORY = '/srv/tables'")
         self.sql(owner, "CREATE USER only_local@localhost")
         self.sql(self.nodes[2], "CREATE DATABASE forgotten")
         owner.run("mariadb-tzinfo-to-sql /usr/share/zoneinfo/UTC UTC | mariadb mysql")
@@ -53,7 +55,14 @@ def cluster():
     with running(Standalone) as cluster:
         locking_out = f"{cluster.configuration()}parameters.skip_name_resolve = true\n"
         cluster.assert_refused(
-            locking_out, "skip_name_resolve", "mask mariadb.service", "crm.old_engine"
+            locking_out, "skip_name_resolve", "mask mariadb.service", "crm.old_engine", "crm.far"
+        )
+        cluster.sql(
+            cluster.nodes[1],
+            "CREATE TABLE crm.near LIKE crm.far",
+            "INSERT crm.near SELECT * FROM crm.far",
+            "DROP TABLE crm.far",
+            "RENAME TABLE crm.near TO crm.far",
         )
         cluster.sql(cluster.nodes[1], "ALTER TABLE crm.old_engine ENGINE InnoDB")
         pids, stray = cluster.server_pids()[1], cluster.nodes[2]

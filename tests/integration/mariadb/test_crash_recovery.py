@@ -5,15 +5,14 @@ covers a write that completes in between, although nothing has made that durable
 the first to a preallocated extent, ext4 returns zeros for the page after a power cut.
 """
 
-import subprocess
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from hamgr.databases.mariadb.directory import DataDirectory
-from tests.integration.install.nodes import Node, fresh_nodes, wait_for
+from tests.integration.install.nodes import Node, fresh_nodes
+from tests.integration.install.tracing import traced
 from tests.integration.mariadb.cluster import Galera
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
@@ -67,17 +66,11 @@ def survives_power_cut(node: Node) -> bool:
     query(node, f"INSERT INTO crm.t {rows}")
     [pid] = node.processes(Galera.server_pattern)
     options = ("--follow-forks", "--quiet=all", "--output=/dev/null", *DELAYS)
-    target = (f"--attach={pid}", f"--trace-path={DATA}/crm/t.ibd")
-    with subprocess.Popen(["strace", *options, *target]) as tracer:
-        try:
-            status = Path(f"/proc/{pid}/status")
-            wait_for(lambda: "TracerPid:\t0" not in status.read_text(), "strace")
-            limits = "innodb_max_dirty_pages_pct_lwm=0.001, innodb_max_dirty_pages_pct=10"
-            query(node, f"SET GLOBAL {limits}")
-            for _ in range(3):
-                await_checkpoint(node)
-        finally:
-            tracer.terminate()
+    with traced([pid], *options, f"--trace-path={DATA}/crm/t.ibd"):
+        limits = "innodb_max_dirty_pages_pct_lwm=0.001, innodb_max_dirty_pages_pct=10"
+        query(node, f"SET GLOBAL {limits}")
+        for _ in range(3):
+            await_checkpoint(node)
     node.power_off()
     node.site.heal()
     if node.attempt("systemctl start mariadb").returncode:

@@ -5,7 +5,6 @@ import shutil
 import signal
 import socket
 import ssl
-import subprocess
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 from hamgr.files import is_synchronous
 from tests.integration.install.cluster import VIP, status
 from tests.integration.install.nodes import Node, wait_for
+from tests.integration.install.tracing import traced
 from tests.integration.mariadb.cluster import Galera
 from tests.lab import netns
 from tests.lab.spec import LabError
@@ -48,19 +48,14 @@ def test_donor_writes_to_no_closed_descriptor(cluster: Galera, tmp_path: Path):
     donors = [node.processes(server)[0] for node in cluster.members if node != joiner]
     trace = tmp_path / "trace"
     options = ("--follow-forks", "--failed-only", "--trace=write", "-xx", f"--output={trace}")
-    with subprocess.Popen(["strace", *options, *(f"--attach={pid}" for pid in donors)]) as tracer:
-        try:
-            states = [Path(f"/proc/{pid}/status") for pid in donors]
-            wait_for(lambda: all("TracerPid:\t0" not in s.read_text() for s in states), "strace")
-            transfers = joiner.journal("-t", "mariadbd").count("State transfer from")
-            joiner.signal(joiner.processes(server), signal.SIGKILL)
-            wait_for(
-                lambda: joiner.journal("-t", "mariadbd").count("State transfer from") > transfers,
-                "a state transfer",
-            )
-            cluster.assert_recovered()
-        finally:
-            tracer.terminate()
+    with traced(donors, *options):
+        transfers = joiner.journal("-t", "mariadbd").count("State transfer from")
+        joiner.signal(joiner.processes(server), signal.SIGKILL)
+        wait_for(
+            lambda: joiner.journal("-t", "mariadbd").count("State transfer from") > transfers,
+            "a state transfer",
+        )
+        cluster.assert_recovered()
     tls_records = [line for line in trace.read_text().splitlines() if r'"\x17\x03\x03' in line]
     assert [line for line in tls_records if "EBADF" in line] == []
 
@@ -237,6 +232,29 @@ def test_rows_of_a_myisam_table_are_reported_and_kept_until_they_are_copied(clus
     assert cluster.member(former)["state"] == "waiting"
     former.run(f"hamgr database reinit crm {former} --yes")
     cluster.site.each(lambda node: node.run(f"rm -r {cluster.data_volume}/.hamgr-kept-*"))
+    cluster.wait_healthy()
+
+
+def test_table_outside_the_data_directory_is_reported(cluster: Galera):
+    holder = cluster.holder()
+    cluster.site.each(lambda node: node.run("install -d -o mysql /srv/tables"))
+    cluster.sql(holder, "CREATE TABLE crm.far (i int PRIMARY KEY) DATA DIRECTORY = '/srv/tables'")
+    wait_for(lambda: "crm.far" in str(status(holder)["problems"]), "the report")
+    cluster.sql(holder, "DROP TABLE crm.far")
+    cluster.wait_healthy()
+
+
+def test_schema_that_is_created_in_maintenance_becomes_synchronous(cluster: Galera):
+    holder = cluster.holder()
+    holder.run("hamgr maintenance on --yes")
+    try:
+        wait_for(lambda: "maintenance" in holder.attempt("hamgr status").stdout, "the maintenance")
+        cluster.sql(holder, "CREATE DATABASE loaded", "CREATE TABLE loaded.t (i int PRIMARY KEY)")
+        table = holder.file(f"{cluster.data_volume}/loaded/t.ibd")
+        wait_for(lambda: is_synchronous(table), "the attribute")
+        cluster.sql(holder, "DROP DATABASE loaded")
+    finally:
+        holder.run("hamgr maintenance off --yes")
     cluster.wait_healthy()
 
 
