@@ -95,8 +95,10 @@ class RestoreDirectory:
 
     def has_begun(self) -> bool:
         """Return whether `apply` has begun, so that live files may already have been replaced."""
-        with suppress(FileNotFoundError), self.opened(b"old"):
-            return True
+        # Read the directory. A lookup could still find `old` in the kernel's cache of names after
+        # another node's `undo` has renamed it.
+        with suppress(FileNotFoundError), self.opened() as own:
+            return "old" in os.listdir(own)
         return False
 
     def prepare(self, changes: Iterable[FileChange]) -> None:

@@ -98,6 +98,28 @@ def test_differences_are_replaced_and_returned(volume: RestoredVolume, replacing
 
 
 @pytest.mark.nightly
+def test_undo_is_repeated_on_a_node_that_has_cached_the_former_names(
+    volume: RestoredVolume,
+) -> None:
+    """The kernel keeps a name for a second after another node has renamed its entry."""
+    with volume.on(0) as files:
+        files.stage()
+        files.replace("7")
+    replaced = volume.nodes[0].mount / ".hamgr-restore-1/old"
+    rename = os.rename
+
+    def rename_after_a_lookup(*names: str | bytes, **directories: int) -> None:
+        (replaced / "sessions").exists()
+        rename(*names, **directories)
+
+    with volume.on(3) as files, patch.object(os, "rename", rename_after_a_lookup):
+        files.put_back()
+    with volume.on(0) as files:
+        files.put_back()
+    assert os.listdir(volume.brick / "sessions") == ["one"]
+
+
+@pytest.mark.nightly
 def test_restore_reports_a_file_that_differs_without_a_modification(
     volume: RestoredVolume, capsys: pytest.CaptureFixture[str]
 ) -> None:
