@@ -67,6 +67,7 @@ def test_founder_keeps_its_cache_when_only_its_server_crashes(cluster: Arbitrate
 
 
 def test_standby_counts_the_vote_of_the_arbitrator(cluster: Arbitrated):
+    cluster.wait_healthy()  # The leader refuses until it has learnt that both members work.
     former, [other] = cluster.holder(), cluster.replicas()
     other.run(f"hamgr standby {former} --yes")
     try:
