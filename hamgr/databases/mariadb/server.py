@@ -31,6 +31,7 @@ from hamgr.databases.bootstrap.membership import (
 )
 from hamgr.databases.mariadb import adoption, binlog, checks, options, provider, state
 from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition, Usage
+from hamgr.databases.mariadb.lock_wait import SchemaLockWait
 from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
 from hamgr.databases.mariadb.session import SYSTEM_USER, MariadbSession, MariadbStatementError
 from hamgr.databases.mariadb.settings import ARBITRATOR_NAME, MariadbSettings, parse
@@ -100,6 +101,7 @@ class MariadbServer(SelfElectingServer):
         self.guard = RejoinGuard(self.settings.run_directory)
         self.role = WriterRole(self.settings, configure.node, self.guard)
         self.suspicion = SuspectTimeout(self.settings)
+        self.lock_wait = SchemaLockWait()
         self.state = GaleraState()
         """The last observation of a member."""
         self.is_stalled = False
@@ -390,6 +392,7 @@ class MariadbServer(SelfElectingServer):
 
     async def start(self) -> None:
         """Create or recover the data, and start the server outside the cluster."""
+        self.lock_wait.end()
         await run_blocking(self._check_supported)
         await self._initialize()
         await run_blocking(self._directory.make_tablespaces_synchronous)
@@ -722,9 +725,19 @@ class MariadbServer(SelfElectingServer):
             )
         if is_full:
             details[WARNING] = CONNECTIONS_EXHAUSTED
-        if member.is_writable:
-            # All commits wait for a schema change.
-            threads = sorted(self._maintainer.threads(), key=lambda each: -each.seconds)
-            slow = ((e.id, e.statement) for e in threads if e.seconds >= schema_change.WAIT_S)
-            details |= schema_change_details(slow)
+        return details | self._blocking_schema_change(member)
+
+    def _blocking_schema_change(self, member: GaleraState) -> dict[str, str]:
+        """Return the details of a writer whose commits all wait for a schema change, or none."""
+        threads = self._maintainer.threads() if member.is_writable else []
+        threads.sort(key=lambda each: -each.seconds)
+        self.lock_wait.observe(threads, member.committed)
+        slow = ((e.id, e.statement) for e in threads if e.seconds >= schema_change.WAIT_S)
+        details = schema_change_details(slow)
+        if details and self.lock_wait.session:
+            details[WARNING] = (
+                f"clients wait for the schema change in session {self.lock_wait.session}, which "
+                "waits for a table lock; end the session that has run LOCK TABLES, or hamgr kills "
+                "the server after commit_timeout, except in maintenance"
+            )
         return details

@@ -7,6 +7,7 @@ from pymysql.constants import ER
 
 from hamgr.databases.mariadb.directory import GaleraPosition
 from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError, Rows
+from hamgr.waiting import wait_while
 
 MISSING = (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)
 UNLISTED = "the server does not know the cluster's members; run `hamgr group restart --database`"
@@ -17,6 +18,8 @@ _TABLES = {
     "history": "id char(36) PRIMARY KEY, ancestors text",
     "archive": "id varchar(40) CHARACTER SET ascii PRIMARY KEY, archived_until bigint",
 }
+_PRESENT_TABLES = "SELECT table_name FROM information_schema.tables WHERE table_schema = 'hamgr'"
+_RECREATION_S = 2.0
 _STATUS = (
     *("wsrep_cluster_state_uuid", "wsrep_cluster_status", "wsrep_gcomm_uuid", "wsrep_ready"),
     *("wsrep_last_committed", "wsrep_local_commits", "wsrep_local_recv_queue"),
@@ -185,10 +188,23 @@ def write(session: MariadbSession, statement: str, *values: object) -> Rows:
     except MariadbStatementError as error:
         if error.number not in MISSING:
             raise
-        session.query("CREATE DATABASE IF NOT EXISTS hamgr")
-        for name, columns in _TABLES.items():
-            session.query(f"CREATE TABLE IF NOT EXISTS hamgr.{name} ({columns}) ENGINE InnoDB")
+        _create_tables(session)
         return session.query(statement, *values)
+
+
+def _create_tables(session: MariadbSession) -> None:
+    def missing() -> set[str]:
+        return _TABLES.keys() - {name for (name,) in session.query(_PRESENT_TABLES)}
+
+    names = missing()
+    # A dump drops, creates and locks one table after another. Let it create the table, because
+    # even CREATE TABLE IF NOT EXISTS could deadlock with it (rule M33).
+    if len(names) < len(_TABLES):
+        names = wait_while(missing, _RECREATION_S, interval_s=0.05)
+    else:
+        session.query("CREATE DATABASE IF NOT EXISTS hamgr")
+    for name in sorted(names):
+        session.query(f"CREATE TABLE IF NOT EXISTS hamgr.{name} ({_TABLES[name]}) ENGINE InnoDB")
 
 
 def set_provider_option(session: MariadbSession, option: str) -> None:

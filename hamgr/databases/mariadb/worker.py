@@ -16,7 +16,7 @@ from hamgr.databases.runtime.system import ServerError
 from hamgr.databases.self_electing.server import SelfElectingServer
 from hamgr.databases.self_electing.worker import POLL_S, SelfElectingHandler, SelfElectingRuntime
 from hamgr.model.database.summary import ERROR, WARNING
-from hamgr.model.types import NodeName
+from hamgr.model.types import SECOND, NodeName
 
 if TYPE_CHECKING:
     from hamgr.databases.mariadb.backup.tasks import MariadbBackups
@@ -70,9 +70,19 @@ class GaleraRuntime(SelfElectingRuntime):
         def has_wrong_timeout() -> bool:
             return not self._member.report.action and server.suspicion.is_due(server.state)
 
+        def has_lock_wait_expired() -> bool:
+            return server.lock_wait.seconds * SECOND >= self._member.stall.commit_timeout
+
+        def end_lock_wait() -> None:
+            reason = "a schema change has waited for a table lock for commit_timeout"
+            log.warning("%s: killing the server, because %s", self._config.name, reason)
+            server.lock_wait.end()
+            server.kill()
+
         server.role.is_reporting = lambda node: node in self._reporting
         self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
         self._spawn(self._correct(stops_writer, server.role.unblock_applier))
+        self._spawn(self._correct(has_lock_wait_expired, end_lock_wait))
         self._spawn(self._correct(has_wrong_timeout, lambda: server.suspicion.adjust(server.state)))
         self._spawn(self._correct(lambda: self._member.may_end_wait, server.end_wait_for_copy))
         from hamgr.databases.mariadb.backup.tasks import MariadbBackups  # It needs PyMySQL.

@@ -21,12 +21,17 @@ _SCHEMA_CHANGE = re.compile(
 )
 
 
+def is_schema_change(statement: str) -> bool:
+    """Return whether a statement changes a schema, other than that of a temporary table."""
+    return bool(_SCHEMA_CHANGE.match(statement))
+
+
 def schema_change_details(statements: Iterable[tuple[int, str]]) -> dict[str, str]:
     """Return the details of a primary whose clients wait for a schema change, or none.
 
     `statements` are those for which clients may wait, with their sessions' IDs, the oldest first.
     """
     for session, statement in statements:
-        if _SCHEMA_CHANGE.match(statement):
+        if is_schema_change(statement):
             return {WARNING: schema_change.describe(session, statement), BLOCKED: "yes"}
     return {}

@@ -6,6 +6,7 @@ import signal
 import socket
 import ssl
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -83,6 +84,34 @@ def test_switchover_ends_a_session_that_holds_a_table_lock(cluster: Galera):
         assert cluster.holder() == target
         with pytest.raises(pymysql.Error):
             connection.query("INSERT INTO locked VALUES (1)")
+
+
+def test_deadlock_of_a_schema_change_and_a_table_lock_ends(cluster: Galera):
+    """The loading of a dump locks each table, and then writes to it (rule M33)."""
+    former = cluster.holder()
+    cluster.sql(former, "CREATE OR REPLACE TABLE crm.loaded (i int PRIMARY KEY)")
+    with ThreadPoolExecutor() as pool, client(cluster, former.address) as loader:
+        loader.query("LOCK TABLES loaded WRITE")
+        pool.submit(cluster.sql, former, "ALTER TABLE crm.loaded ADD j int")
+        wait_for(lambda: "table lock" in str(status(former)["problems"]), "the report")
+        write = pool.submit(loader.query, "INSERT loaded (i) VALUES (1)")
+        try:
+            cluster.assert_recovered()
+        finally:
+            if not write.done():
+                former.signal(former.processes(cluster.server_pattern), signal.SIGKILL)
+    query = "SET wsrep_sync_wait = 1", "SELECT i, j FROM crm.loaded"
+    assert len({tuple(cluster.sql(node, *query)) for node in cluster.members}) == 1
+
+
+def test_table_of_hamgr_is_left_to_a_dump_that_replaces_it(cluster: Galera):
+    holder = cluster.holder()
+    [(_, creation)] = cluster.sql(holder, "SHOW CREATE TABLE hamgr.heartbeat")
+    for _ in range(5):
+        cluster.sql(holder, "USE hamgr", "DROP TABLE heartbeat", "DO SLEEP(0.7)", creation)
+        wait_for(lambda: cluster.sql(holder, "SELECT * FROM hamgr.heartbeat"), "a test commit")
+    cluster.sql(holder, "DROP TABLE hamgr.heartbeat")
+    wait_for(lambda: cluster.sql(holder, "SHOW TABLES FROM hamgr LIKE 'heartbeat'"), "the table")
 
 
 def test_drill_passes(cluster: Galera):
