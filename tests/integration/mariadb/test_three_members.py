@@ -96,10 +96,11 @@ def test_deadlock_of_a_schema_change_and_a_table_lock_ends(cluster: Galera):
         wait_for(lambda: "table lock" in str(status(former)["problems"]), "the report")
         write = pool.submit(loader.query, "INSERT loaded (i) VALUES (1)")
         try:
-            cluster.assert_recovered()
+            cluster.assert_nothing_lost()
         finally:
             if not write.done():
                 former.signal(former.processes(cluster.server_pattern), signal.SIGKILL)
+    cluster.assert_recovered()
     query = "SET wsrep_sync_wait = 1", "SELECT i, j FROM crm.loaded"
     assert len({tuple(cluster.sql(node, *query)) for node in cluster.members}) == 1
 
