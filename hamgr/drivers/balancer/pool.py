@@ -156,7 +156,8 @@ def desired_backends(
         if node in active and not observation.is_closed:
             return DesiredUse.ACTIVE
         is_dead = node not in usable and not is_uncertain
-        is_replaced = role is BackendRole.PRIMARY and any(usable.values())
+        # A usable primary has left the pool for another reason, and may finish its requests.
+        is_replaced = role is BackendRole.PRIMARY and any(usable.values()) and not usable.get(node)
         return DesiredUse.CLOSE if is_dead or is_replaced else DesiredUse.DRAIN
 
     return tuple(Backend(each.name, each.host, each.port, desired(each.name)) for each in pool)

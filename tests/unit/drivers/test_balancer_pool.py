@@ -61,6 +61,11 @@ def test_even_the_last_instance_is_not_used_without_its_files():
     assert desired("instances", [UP["n1"]], quorate=False, forbidden=("n1",)).startswith("drain")
 
 
+@pytest.mark.parametrize("cause", [{"is_closed": True}, {"forbidden": ("n1",)}])
+def test_only_server_finishes_its_requests_when_it_leaves_the_pool(cause):
+    assert desired("primary", [holder("n1")], **cause) == "drain close close"
+
+
 def test_instance_with_a_stale_configuration_is_used_only_if_it_is_the_last():
     stale = Instance(node="n2", up=True, is_stale=True)
     assert desired("instances", [UP["n1"], stale]) == "active drain close"
