@@ -89,19 +89,19 @@ def test_switchover_ends_a_session_that_holds_a_table_lock(cluster: Galera):
 def test_deadlock_of_a_schema_change_and_a_table_lock_ends(cluster: Galera):
     """The loading of a dump locks each table, and then writes to it (rule M33)."""
     former = cluster.holder()
-    cluster.sql(former, "CREATE OR REPLACE TABLE crm.loaded (i int PRIMARY KEY)")
+    cluster.sql(former, "CREATE OR REPLACE TABLE crm.dumped (i int PRIMARY KEY)")
     with ThreadPoolExecutor() as pool, client(cluster, former.address) as loader:
-        loader.query("LOCK TABLES loaded WRITE")
-        pool.submit(cluster.sql, former, "ALTER TABLE crm.loaded ADD j int")
+        loader.query("LOCK TABLES dumped WRITE")
+        pool.submit(cluster.sql, former, "ALTER TABLE crm.dumped ADD j int")
         wait_for(lambda: "table lock" in str(status(former)["problems"]), "the report")
-        write = pool.submit(loader.query, "INSERT loaded (i) VALUES (1)")
+        write = pool.submit(loader.query, "INSERT dumped (i) VALUES (1)")
         try:
             cluster.assert_nothing_lost()
         finally:
             if not write.done():
                 former.signal(former.processes(cluster.server_pattern), signal.SIGKILL)
     cluster.assert_recovered()
-    query = "SET wsrep_sync_wait = 1", "SELECT i, j FROM crm.loaded"
+    query = "SET wsrep_sync_wait = 1", "SELECT i, j FROM crm.dumped"
     assert len({tuple(cluster.sql(node, *query)) for node in cluster.members}) == 1
 
 
