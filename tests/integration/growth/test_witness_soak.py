@@ -105,8 +105,10 @@ def fail_during_catch_up(
     current.power_off()
     undo()
     late.wait_booted()
-    wait_for(is_named, f"a status that names {current}")
-    note(late.attempt("hamgr status").stdout)
+    try:
+        wait_for(is_named, f"a status that names {current}")
+    finally:
+        note(late.attempt("hamgr status").stdout)
 
 
 def single_faults(app: App, seed: int) -> Iterator[tuple[str, Node]]:
