@@ -90,7 +90,8 @@ class TestThreeMembers(ThreeMembers):
 
         newest = cluster.site[wait_for(lambda: cluster.summary(others[0])["newest"], "the refusal")]
         wait_for(lambda: cluster.summary(newest)["obstacle"], "the refusal")
-        newest.run(f"hamgr database accept-loss crm {newest} --yes")
+        # Until both members have settled, the command can refuse, and ask to be repeated.
+        succeeds(newest, f"hamgr database accept-loss crm {newest} --yes")
         for writer in cluster.writers():
             writer.resume()
         cluster.primary(other_than=former)
