@@ -86,8 +86,8 @@ def test_switchover_ends_a_session_that_holds_a_table_lock(cluster: Galera):
             connection.query("INSERT INTO locked VALUES (1)")
 
 
-def test_deadlock_of_a_schema_change_and_a_table_lock_ends(cluster: Galera):
-    """The loading of a dump locks each table, and then writes to it (rule M33)."""
+def survive_deadlock(cluster: Galera) -> None:
+    """Lock a table and write to it, as the loading of a dump does, with a schema change between."""
     former = cluster.holder()
     cluster.sql(former, "CREATE OR REPLACE TABLE crm.dumped (i int PRIMARY KEY)")
     with ThreadPoolExecutor() as pool, client(cluster, former.address) as loader:
@@ -100,8 +100,19 @@ def test_deadlock_of_a_schema_change_and_a_table_lock_ends(cluster: Galera):
         finally:
             if not write.done():
                 former.signal(former.processes(cluster.server_pattern), signal.SIGKILL)
+
+
+@pytest.mark.parametrize("is_alone", [False, True], ids=["three members", "one member"])
+def test_deadlock_of_a_schema_change_and_a_table_lock_ends(cluster: Galera, is_alone: bool):
+    """See rule M33."""
+    holder = cluster.holder()
+    with ExitStack() as stack:
+        for node in cluster.replicas() if is_alone else ():
+            holder.run(f"hamgr standby {node} --force --yes")
+            stack.callback(holder.run, f"hamgr resume {node} --yes")
+        survive_deadlock(cluster)
     cluster.assert_recovered()
-    query = "SET wsrep_sync_wait = 1", "SELECT i, j FROM crm.dumped"
+    query = "SET wsrep_sync_wait = 1", "SELECT * FROM crm.dumped"
     assert len({tuple(cluster.sql(node, *query)) for node in cluster.members}) == 1
 
 
