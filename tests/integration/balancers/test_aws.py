@@ -26,7 +26,10 @@ def endpoint():
     def application(environment, start_response):
         if next(calls) % 4:
             return moto(environment, start_response)
-        start_response("400 Bad Request", [("Content-Type", "text/xml")])
+        # Otherwise the server can wait for more of the body, and the client for the answer's end.
+        environment["wsgi.input"].read(int(environment.get("CONTENT_LENGTH") or 0))
+        headers = [("Content-Type", "text/xml"), ("Content-Length", str(len(THROTTLED)))]
+        start_response("400 Bad Request", headers)
         return [THROTTLED]
 
     server = make_server("127.0.0.1", 0, application)
