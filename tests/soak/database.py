@@ -125,6 +125,10 @@ class Database(Cluster, ABC):
         """Return those `copies` of intact data that the database's design requires."""
         return set()
 
+    def discard_rollback(self, node: Node) -> bool:
+        """Remove the unacknowledged writes that hamgr reports as saved. Return whether it did."""
+        return False
+
     def install(self) -> None:
         """Install and start hamgr, and wait for a primary with the writers' table."""
         self.site.each(install_package)

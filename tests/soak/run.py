@@ -64,7 +64,7 @@ class Run:
         self.not_survived: list[str] = []
         """Those of them that have caused a manual repair, a loss or a second primary."""
         self.decisions = 0
-        """How often hamgr correctly asked for `accept-loss`, after two members were restored."""
+        """How often hamgr correctly asked for `accept-loss`, or for the removal of a rollback."""
         self.statements: list[health.Statement] = []
         """What the nodes reported during long outages."""
         self.events: list[str] = []
@@ -197,10 +197,12 @@ class Run:
     def require_healthy(self) -> None:
         """Wait until no node reports a problem that can concern a failover. Raises Miss.
 
-        The only help that hamgr gets is `hamgr clear`, for which it asks after repeated crashes.
+        hamgr gets only the help for which it asks: `hamgr clear` after repeated crashes, and the
+        removal of a rollback.
         """
 
         def problem() -> str:
+            self._discard_rollbacks()
             for node in self.database.nodes:
                 problems = health.api_problems(node)
                 if ProblemCode.SERVICE_CRASHING in problems:
@@ -352,6 +354,10 @@ class Run:
 
         self._wait(decide, time.monotonic() + self._within_s)
 
+    def _discard_rollbacks(self) -> None:
+        """Act as the operator. `check` still finds each acknowledged write that was rolled back."""
+        self.decisions += sum(map(self.database.discard_rollback, self.database.nodes))
+
     def _compare(self, commits: list[Commit], node: Node) -> None:
         self.by_former_primaries.update(by_former_primaries(commits))
 
@@ -410,6 +416,7 @@ class Run:
         return {node.name: self.database.agent_status(node) for node in self.database.nodes}
 
     def _obstacles(self) -> Iterator[str]:
+        self._discard_rollbacks()
         database, statuses, states = self.database, self._statuses(), []
         for name, status in statuses.items():
             member = member_of(name, status)

@@ -124,6 +124,10 @@ class Mongodb(SelfElecting):
             loaded.drop()
             loaded.insert_many({"content": "x" * _ROW_BYTES} for _ in range(_BULK_ROWS))
 
+    def discard_rollback(self, node: Node) -> bool:
+        is_reported = "rollback_files" in self.member(node).get("details", {})
+        return is_reported and node.attempt(f"rm -r {DATA}/rollback").returncode == 0
+
     def copies(self, node: Node) -> set[str]:
         """Return the initial synchronizations, which the server starts by itself."""
         lines = node.journal("--all", "-t", "mongod").splitlines()
