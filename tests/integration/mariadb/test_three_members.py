@@ -6,6 +6,7 @@ import signal
 import socket
 import ssl
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -86,7 +87,7 @@ def test_switchover_ends_a_session_that_holds_a_table_lock(cluster: Galera):
             connection.query("INSERT INTO locked VALUES (1)")
 
 
-def survive_deadlock(cluster: Galera) -> None:
+def survive_deadlock(cluster: Galera, remedy: Callable[[], object] = lambda: None) -> None:
     """Lock a table and write to it, as the loading of a dump does, with a schema change between."""
     former = cluster.holder()
     cluster.sql(former, "CREATE OR REPLACE TABLE crm.dumped (i int PRIMARY KEY)")
@@ -96,6 +97,7 @@ def survive_deadlock(cluster: Galera) -> None:
         wait_for(lambda: "table lock" in str(status(former)["problems"]), "the report")
         write = pool.submit(loader.query, "INSERT dumped (i) VALUES (1)")
         try:
+            remedy()
             cluster.assert_nothing_lost()
         finally:
             if not write.done():
@@ -114,6 +116,15 @@ def test_deadlock_of_a_schema_change_and_a_table_lock_ends(cluster: Galera, is_a
     cluster.assert_recovered()
     query = "SET wsrep_sync_wait = 1", "SELECT * FROM crm.dumped"
     assert len({tuple(cluster.sql(node, *query)) for node in cluster.members}) == 1
+
+
+def test_deadlock_in_maintenance_is_reported_and_ends_afterwards(cluster: Galera):
+    """See L509."""
+    holder = cluster.holder()
+    holder.run("hamgr maintenance on --yes")
+    wait_for(lambda: "maintenance" in holder.attempt("hamgr status").stdout, "the maintenance")
+    survive_deadlock(cluster, remedy=lambda: holder.run("hamgr maintenance off --yes"))
+    cluster.assert_recovered()
 
 
 def test_table_of_hamgr_is_left_to_a_dump_that_replaces_it(cluster: Galera):
