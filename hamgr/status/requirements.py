@@ -53,7 +53,11 @@ def evaluate(
         if (code, subject) not in found:
             text = f'nothing confirms for {subject}: "{DESCRIPTIONS[code].requirement}"'
             found[code, subject] = unverified(code, subject, text)
-    return sorted(found.values(), key=_urgency, reverse=True)
+    # Among equally bad problems, those of a group precede those of the groups that need it. A brief
+    # status has room for one, and would otherwise show a consequence in place of what to repair.
+    needs = inputs.expected.needs
+    ordered = sorted(found.values(), key=lambda each: len(needs.get(each.about.group, ())))
+    return sorted(ordered, key=_urgency, reverse=True)
 
 
 def _required(

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from hamgr.cli import overview, render
 from hamgr.config.apps.application import FILES_JOB
 from hamgr.control import Timeline
+from hamgr.model.reasons import Code
 from hamgr.model.types import CheckState
-from hamgr.ports import CheckStatus
+from hamgr.ports import CheckStatus, ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.causes import by_cause, with_causes
 from hamgr.status.codes import DESCRIPTIONS, Trait
@@ -70,6 +71,21 @@ def test_remedy_that_ends_an_outage_is_shown_under_its_cause():
     assert status.health == "failed"
     assert "hamgr fence --confirm n1" in render.text(status, 200)
     assert all(each.text in render.text(status, verbose=True) for each in status.problems)
+
+
+def test_outage_of_a_needed_group_is_shown_before_those_that_follow_from_it():
+    scene = dataclasses.replace(
+        SCENES["app"], down=("n1",), waiting={"crm-app": Code.PLAN_MISSED()}
+    )
+    inputs = inputs_of(scene)
+    files = {"crm-data": {"files": ServiceDetails(problem="waits for n1", forbids_requests=True)}}
+    agents = {
+        node: replace(each, service_details=each.service_details | files)
+        for node, each in inputs.agents.items()
+    }
+    status = build_status(replace(inputs, agent=agents.pop("n2"), peers=agents))
+    assert "group_not_running/crm-app" in {each.key for each in status.problems}
+    assert "waits for n1" in render.text(status, 120)
 
 
 def test_same_problem_on_another_node_is_not_shown_as_a_consequence():
