@@ -104,8 +104,10 @@ def test_requests_without_a_backend_are_counted(balancer, listen):
 def test_least_connections_avoids_a_busy_backend(balancer, listen, port):
     balancer.start(keys(listen, port, 'algorithm = "least-connections"\ndrain_timeout = "1s"'))
     with ExitStack() as stack:
-        for _ in range(2):
-            hold(stack, listen)
+        hold(stack, listen)
+        # HAProxy can give simultaneous requests to one backend, which would leave two idle.
+        wait_until(lambda: len(spread(listen, 12)) == 2, "the busy backend gets no requests")
+        hold(stack, listen)
         wait_until(lambda: len(spread(listen, 12)) == 1, "only the idle backend gets requests")
         assert "" not in spread(listen, 3)
 
