@@ -81,18 +81,20 @@ def delayed_confirmation(nodes: Sequence[Node]) -> Iterator[None]:
 
 @pytest.mark.timeout(1500)
 def test_writes_resume_after_both_followers_have_rejoined(cluster: Cluster):
+    """A version without the defect must resume by itself, so no agent may restart its server."""
     nodes = cluster.site.nodes
-    if "3.8.0" not in nodes[0].run("dpkg-query --show libzookeeper-java"):
-        pytest.skip("this version of ZooKeeper does not have the defect")
+    has_defect = "3.8.0" in nodes[0].run("dpkg-query --show libzookeeper-java")
     cluster.wait_online()
     before = [*map(invocation, nodes)]
     with cluster.uninterrupted_load():
-        for _ in range(ATTEMPTS):  # The defect is a race between two threads of each follower.
+        # The defect is a race between two threads of each follower.
+        for _ in range(ATTEMPTS if has_defect else 2):
             for node in nodes:
                 node.write("interruption.py", INTERRUPTION)
                 with delayed_confirmation(nodes):
                     node.run(f"{PYTHON} interruption.py {node.address}", timeout_s=300)
             cluster.wait_healthy()
             if [*map(invocation, nodes)] != before:
-                return
-    pytest.fail("the ensemble has never stopped committing")
+                break
+    has_restarted = [*map(invocation, nodes)] != before
+    assert has_restarted == has_defect
