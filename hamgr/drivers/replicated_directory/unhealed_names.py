@@ -1,7 +1,7 @@
 """The program that finds directories with names that GlusterFS would not heal.
 
 It makes GlusterFS compare all names in them. Doing that for every directory would cost several
-round trips for each name after any interruption. There are two cases.
+round trips for each name after any interruption. There are three cases.
 
 A brick records each name that another copy has missed in an index. When GlusterFS reads that index,
 it skips the names with RESERVED_PREFIXES, and then removes the directory's mark. A user's file with
@@ -13,6 +13,10 @@ When a directory is created on an empty copy, the running bricks mark that all i
 compared. If a brick that was absent then becomes the source of the healing, GlusterFS heals only
 the names in that brick's index, and removes all marks for entries. It never acts on the remaining
 mark for data, so the copy would lack the older files forever.
+
+Healing under load can leave a directory with a mark for entries, but without an index of names.
+GlusterFS then gives up without a message each time, so the copy would never count as current.
+Source: `afr_selfheal_entry_granular` in xlators/cluster/afr of GlusterFS 10.
 
 The argument is the volume's `description_file`. The program needs a mount namespace of its own.
 """
@@ -53,15 +57,18 @@ def affected_directories(volume: Volume) -> dict[NodeName, list[uuid.UUID]]:
             if not _is_directory(handle):
                 continue
             marks = {node: marking.read_mark(handle, node) for node in others}
+            index = f"{indices}/entry-changes/{entry.name}"
             for node, mark in marks.items():
+                # Where possible, wait until the third copy is current. The new mark also covers the
+                # metadata, and could otherwise leave no copy to heal that from.
+                is_third_current = not any(marks[each].metadata for each in others - {node})
                 # Only extend an existing mark, so that no current copy counts as outdated. With a
                 # mark for both entries and data, GlusterFS already compares all names.
                 if mark.entries and not mark.data:
-                    is_affected = _has_reserved_name(f"{indices}/entry-changes/{entry.name}")
+                    is_affected = _has_reserved_name(index)
+                    is_affected |= is_third_current and _lacks_index(index, handle, node)
                 elif mark.data and not mark.entries:
-                    # Wait until the third copy is current. The new mark also covers the metadata,
-                    # and could otherwise leave no copy to heal that from.
-                    is_affected = not any(marks[each].metadata for each in others - {node})
+                    is_affected = is_third_current
                 else:
                     is_affected = False
                 if is_affected:
@@ -84,6 +91,11 @@ def _has_reserved_name(index: str) -> bool:
             return any(each.name.startswith(RESERVED_PREFIXES) for each in entries)
     except FileNotFoundError:
         return False
+
+
+def _lacks_index(index: str, handle: Path, node: NodeName) -> bool:
+    """Read the mark again last, because a completed healing removes it, and then the index."""
+    return not os.path.exists(index) and bool(marking.read_mark(handle, node).entries)
 
 
 def main(description: Path) -> None:

@@ -349,6 +349,11 @@ def heal_volfile(volume: Volume) -> str:
     """Return the volume file of the process that sends the other copies what they have missed."""
     options: dict[str, object] = {"iam-self-heal-daemon": "yes", "heal-timeout": 10}
     options |= {f"{kind}self-heal": "on" for kind in ("data-", "metadata-", "entry-")}
+    # After an interrupted change of a directory, GlusterFS merges its copies regardless of the
+    # marks. A name whose file one copy has not yet replaced would then stay unreadable on all
+    # nodes. Let it take the file that two copies have, as they do after an acknowledged
+    # replacement. tests/models/merged_names.pml checks this.
+    options["favorite-child-policy"] = "majority"
     return _replicas(volume, volume.hosts, options | {"quorum-type": "auto"})
 
 

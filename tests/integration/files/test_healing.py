@@ -1,7 +1,11 @@
 """A copy receives the writes that it has missed."""
 
+import os
+import shutil
 import subprocess
 import sys
+import uuid
+from collections.abc import Sequence
 from types import ModuleType
 
 import msgspec
@@ -9,8 +13,10 @@ import pytest
 
 from hamgr.drivers.replicated_directory import handles, marking, missed_names
 from hamgr.drivers.replicated_directory.brick_client import Mark
+from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE
 from tests.integration.files.loopback import LoopbackNode, running_volume, shell
 from tests.integration.install.nodes import wait_for
+from tests.integration.install.tracing import traced
 from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.nightly
@@ -155,6 +161,43 @@ def test_copy_is_healed_after_a_crash_before_new_entries_had_an_id() -> None:
         assert listing(n3) == listing(n1)
 
 
+def isolate_during_a_change(node: LoopbackNode, others: Sequence[LoopbackNode]) -> None:
+    """Cut a node off while it adds a name to `busy`, so that it cannot tell the outcome."""
+    bricks = [each.processes["brick"].pid for each in others]
+    delay = ("-f", "-qq", "-o/dev/null", "--inject=/^mkdir:delay_enter=3s:when=1")
+    with traced(bricks, *delay), subprocess.Popen(["mkdir", node.mount / "busy/new"]):
+        wait_for((node.brick / "busy/new").exists, "the change of the local copy")
+        node.silence()
+    wait_for(lambda: any(os.getxattr(node.brick / "busy", "trusted.afr.dirty")), "the mark")
+
+
+@pytest.mark.parametrize("arbiter", ["", "n3"])
+def test_replaced_file_is_healed_after_an_interrupted_change_of_its_directory(arbiter: str) -> None:
+    with running_volume(arbiter=arbiter) as (n1, n2, n3):
+        shell(f"cd {n1.mount}; mkdir busy; printf old >busy/file")
+        isolate_during_a_change(n1, (n2, n3))
+        shell(f"cd {n2.mount}/busy; printf new >next; mv next file")
+        n1.reconnect()
+        for node in (n1, n2, n3):
+            node.start("heal")
+        wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
+        assert n1.contents() == n2.contents() == {"busy/file": b"new"}
+        assert (n2.mount / "busy/file").read_text() == "new"
+
+
+@known_limitation("L510")
+def test_file_stays_deleted_after_an_interrupted_change_of_its_directory() -> None:
+    with running_volume() as (n1, n2, n3):
+        shell(f"cd {n1.mount}; mkdir busy; touch busy/file")
+        isolate_during_a_change(n1, (n2, n3))
+        shell(f"rm {n2.mount}/busy/file")
+        n1.reconnect()
+        for node in (n1, n2, n3):
+            node.start("heal")
+        wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
+        expect(not (n2.mount / "busy/file").exists(), "the file stays deleted")
+
+
 def test_restored_handles_equal_those_of_glusterfs() -> None:
     with running_volume() as (n1, _, _):
         n1.run(f"cd {n1.volume.path}; mkdir -p a/b; echo text >a/b/file; ln -s /etc/passwd a/link")
@@ -205,3 +248,21 @@ def test_empty_copy_is_filled_although_one_source_has_missed_its_new_directory()
         n2.start("names")
         wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
         assert listing(n3) == expected
+
+
+def test_directory_is_healed_although_its_index_of_names_is_missing() -> None:
+    with running_volume() as (n1, n2, n3):
+        shell(f"mkdir {n1.mount}/busy")
+        n3.kill("brick")
+        shell(f"touch {n1.mount}/busy/file {n1.mount}/top")
+        # The race that removes the index happens about once in twenty crashes under load.
+        identity = uuid.UUID(bytes=os.getxattr(n1.brick / "busy", ID_ATTRIBUTE))
+        for node in (n1, n2):
+            shutil.rmtree(node.directory / f"indices/entry-changes/{identity}")
+        n3.start("brick")
+        n1.start("heal")
+        wait_for((n3.brick / "top").exists, "the healing of the other directory")
+        assert str(identity) in n1.backlog()
+        n1.start("names")
+        wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
+        assert listing(n3) == listing(n1)

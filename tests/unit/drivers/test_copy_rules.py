@@ -177,14 +177,14 @@ def test_returning_copy_marks_the_names_that_differ(old, new, violations, tmp_pa
 
 
 def search_violations(module, top):
-    """The index has one name, n2 has any mark, and n3 has at most missed a change of metadata."""
+    """The index has one name or is missing, n2 has any mark, and n3 at most one for metadata."""
     identity = uuid.uuid4()
     volume = SimpleNamespace(node="n1", hosts=HOSTS, directory=top)
     marks = {}
     module.marking = SimpleNamespace(read_mark=lambda handle, node: marks.get(node, Mark()))
     found = set()
     handle = top / "brick/.glusterfs" / handle_name(identity)
-    names = ("a", "dirty-a", "xattrop-a")
+    names = (None, "a", "dirty-a", "xattrop-a")
     for name, entries, data, third, is_directory in product(names, *[range(2)] * 4):
         shutil.rmtree(top)
         handle.parent.mkdir(parents=True)
@@ -192,17 +192,16 @@ def search_violations(module, top):
             handle.symlink_to(top)
         else:
             handle.touch()
-        for path in (
-            f"xattrop/{identity}",
-            "xattrop/xattrop-1",
-            f"entry-changes/{identity}/{name}",
-        ):
+        for path in (f"xattrop/{identity}", "xattrop/xattrop-1"):
             (top / "indices" / path).mkdir(parents=True)
+        if name:
+            (top / f"indices/entry-changes/{identity}/{name}").mkdir(parents=True)
         marks["n2"] = Mark(data=data, entries=entries)
         marks["n3"] = Mark(metadata=third)
         affected = module.affected_directories(volume)
         is_abandoned = data and not entries and not third
-        is_skipped = is_directory and (is_abandoned or (name != "a" and entries and not data))
+        is_unlisted = name != "a" if name else not third
+        is_skipped = is_directory and (is_abandoned or (is_unlisted and entries and not data))
         if is_skipped and affected.get("n2") != [identity]:
             found.add("misses a name")
         if "n3" in affected or (affected and not entries and not data):
@@ -223,6 +222,9 @@ def search_violations(module, top):
         ("elif mark.data and not mark.entries", "elif False", {"misses a name"}),
         ("elif mark.data and ", "elif ", {"marks a current copy"}),
         ("marks[each].metadata", "False", {"marks all names"}),
+        ("not os.path.exists(index)", "False", {"misses a name"}),
+        ("not os.path.exists(index)", "True", {"marks all names"}),
+        ("|= is_third_current and ", "|= ", {"marks all names"}),
         ("stat.S_ISLNK(status.st_mode) and ", "", {"marks all names"}),
         ("each.name.startswith(RESERVED_PREFIXES)", "True", {"marks all names"}),
     ],
