@@ -18,19 +18,22 @@ Healing under load can leave a directory with a mark for entries, but without an
 GlusterFS then gives up without a message each time, so the copy would never count as current.
 Source: `afr_selfheal_entry_granular` in xlators/cluster/afr of GlusterFS 10.
 
+The program also runs `released_locks`, which removes another obstacle to healing.
+
 The argument is the volume's `description_file`. The program needs a mount namespace of its own.
 """
 
 import os
 import stat
 import sys
+import threading
 import time
 import uuid
 from pathlib import Path
 
 import msgspec
 
-from hamgr.drivers.replicated_directory import marking
+from hamgr.drivers.replicated_directory import marking, released_locks
 from hamgr.drivers.replicated_directory.brick_format import handle_name
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
@@ -100,7 +103,11 @@ def _lacks_index(index: str, handle: Path, node: NodeName) -> bool:
 
 def main(description: Path) -> None:
     """Run until a signal arrives. Raises OSError, after which systemd starts the program again."""
-    while True:
+    volume = msgspec.json.decode(description.read_bytes(), type=Volume)
+    # Use a thread, because a marking can wait for the very removal that has to be resumed.
+    locks = threading.Thread(target=released_locks.watch, args=(volume,), daemon=True)
+    locks.start()
+    while locks.is_alive():
         began = time.process_time()
         volume = msgspec.json.decode(description.read_bytes(), type=Volume)
         for node, directories in affected_directories(volume).items():

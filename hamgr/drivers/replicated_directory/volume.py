@@ -362,6 +362,11 @@ def marking_volfile(volume: Volume, empty: NodeName) -> str:
     return _replicas(volume, (volume.node, empty), {"quorum-type": "none"})
 
 
+def locking_volfile(volume: Volume) -> str:
+    """Return the volume file of a mount that knows only the local brick, and takes its locks."""
+    return _replicas(volume, (volume.node,), {"quorum-type": "none"})
+
+
 def units(volume: Volume) -> dict[str, str]:
     """Return the text of each unit by role. It changes if the process must restart."""
 

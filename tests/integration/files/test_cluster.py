@@ -10,6 +10,7 @@ import json
 import os
 import time
 from collections.abc import Iterator
+from signal import Signals
 
 import pytest
 
@@ -20,6 +21,7 @@ from tests.integration.app.harness import App
 from tests.integration.files import adopted, single_server
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
+from tests.integration.install.tracing import traced
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
@@ -46,6 +48,32 @@ def test_backup_reads_the_copy_of_its_node_also_after_a_move(app: App) -> None:
         copy = json.loads(app.holder("backup").read(f"{adopted.BRICK}/.glusterfs/hamgr.json"))
         snapshots = json.loads(first.run(f"{restic} snapshots --no-lock --json --tag part=files"))
         assert f"source={copy['id']}" in snapshots[-1]["tags"]
+
+
+def test_rename_that_waits_for_a_lost_clients_lock_finishes(app: App) -> None:
+    nodes = app.cluster.site.nodes
+    first, second, _ = nodes
+    volfile = RUN_DIR / f"{directory_of(adopted.MOUNT).name}.mount.vol"
+    first.run(f"cd {adopted.MOUNT}; echo old >locked; echo new >next")
+    second.run(f"mkdir -p /mnt/lost; systemd-run glusterfs --no-daemon -f {volfile} /mnt/lost")
+    bricks = [pid for node in nodes for pid in node.processes(r"^\S*/glusterfsd ")]
+    wait_for(lambda: not second.attempt("test -e /mnt/lost/locked").returncode, "the mount")
+    client = second.processes(r"^\S*/glusterfs .* /mnt/lost")
+    try:
+        with traced(bricks, "-f", "-qq", "-o/dev/null", "--inject=/chmod:delay_exit=3s"):
+            second.run("systemd-run chmod 601 /mnt/lost/locked")
+            wait_for(lambda: first.run(f"find {adopted.BRICK}/locked -perm 601"), "the lock")
+            second.signal(client, Signals.SIGSTOP)
+        first.run(f"systemd-run mv {adopted.MOUNT}/next {adopted.MOUNT}/locked")
+        time.sleep(5)
+        assert first.read(f"{adopted.BRICK}/locked") == "old\n", "the rename does not wait"
+    finally:
+        second.signal(client, Signals.SIGKILL)
+        second.attempt("umount --lazy /mnt/lost")
+    wait_for(
+        lambda: all(node.read(f"{adopted.BRICK}/locked") == "new\n" for node in nodes), "the rename"
+    )
+    first.run(f"rm {adopted.MOUNT}/locked")
 
 
 def test_link_makes_a_brick_create_no_file_outside_its_directory(app: App) -> None:
