@@ -17,8 +17,7 @@ from pathlib import Path
 import click
 
 from hamgr.drivers.replicated_directory import handles, marking, missed_names, released_locks
-from tests.integration.files.loopback import LoopbackNode, Role, running_volume
-from tests.integration.files.test_healing import run_program
+from tests.integration.files.loopback import LoopbackNode, Role, run_program, running_volume
 from tests.integration.install.nodes import wait_for
 from tests.soak.background import repeating
 

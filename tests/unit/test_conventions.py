@@ -38,6 +38,7 @@ THREAD_USERS = {
     "hamgr/drivers/replicated_directory/brick_client.py:Thread": "a program that only reads",
     "hamgr/drivers/replicated_directory/brick_client.py:ThreadPoolExecutor": "the same program",
     "hamgr/drivers/replicated_directory/entry_check.py:ThreadPoolExecutor": "it only reads",
+    "hamgr/drivers/replicated_directory/unhealed_names.py:Thread": "a program that ends with it",
     "hamgr/drivers/balancer/access_log.py:Thread": "it only writes a log, whose disk may hang",
     "hamgr/drivers/balancer/haproxy_requests.py:Thread": "it only receives log records",
     "hamgr/drivers/hook.py:to_thread": "reads a file's mode in the agent",

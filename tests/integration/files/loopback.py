@@ -19,10 +19,12 @@ import shlex
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Literal
 
 import msgspec
@@ -210,6 +212,14 @@ class LoopbackNode:
         self.kill()
         for log in self.home.glob("*.log"):
             print(log, log.read_text(errors="replace")[-1500:], sep="\n")  # noqa: T201
+
+
+def run_program(module: ModuleType, node: LoopbackNode) -> None:
+    """Run one of the driver's programs on a node. Raises CalledProcessError."""
+    description = node.volume.run_file("volume")
+    description.write_bytes(msgspec.json.encode(node.volume))
+    with node.entered():
+        subprocess.run([sys.executable, "-m", module.__name__, description], check=True)
 
 
 @contextmanager

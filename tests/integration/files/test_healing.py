@@ -3,30 +3,20 @@
 import os
 import shutil
 import subprocess
-import sys
 import uuid
 from collections.abc import Sequence
-from types import ModuleType
 
-import msgspec
 import pytest
 
 from hamgr.drivers.replicated_directory import handles, marking, missed_names
 from hamgr.drivers.replicated_directory.brick_client import Mark
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE
-from tests.integration.files.loopback import LoopbackNode, running_volume, shell
+from tests.integration.files.loopback import LoopbackNode, run_program, running_volume, shell
 from tests.integration.install.nodes import wait_for
 from tests.integration.install.tracing import traced
 from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.nightly
-
-
-def run_program(module: ModuleType, node: LoopbackNode) -> None:
-    description = node.volume.run_file("volume")
-    description.write_bytes(msgspec.json.encode(node.volume))
-    with node.entered():
-        subprocess.run([sys.executable, "-m", module.__name__, description], check=True)
 
 
 def listing(node: LoopbackNode) -> str:
