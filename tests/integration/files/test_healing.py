@@ -161,16 +161,20 @@ def isolate_during_a_change(node: LoopbackNode, others: Sequence[LoopbackNode]) 
     wait_for(lambda: any(os.getxattr(node.brick / "busy", "trusted.afr.dirty")), "the mark")
 
 
+def reconnect_and_heal(node: LoopbackNode, others: Sequence[LoopbackNode]) -> None:
+    node.reconnect()
+    for each in (node, *others):
+        each.start("heal")
+    wait_for(lambda: not any(each.backlog() for each in (node, *others)), "the healing", 120)
+
+
 @pytest.mark.parametrize("arbiter", ["", "n3"])
 def test_replaced_file_is_healed_after_an_interrupted_change_of_its_directory(arbiter: str) -> None:
     with running_volume(arbiter=arbiter) as (n1, n2, n3):
         shell(f"cd {n1.mount}; mkdir busy; printf old >busy/file")
         isolate_during_a_change(n1, (n2, n3))
         shell(f"cd {n2.mount}/busy; printf new >next; mv next file")
-        n1.reconnect()
-        for node in (n1, n2, n3):
-            node.start("heal")
-        wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
+        reconnect_and_heal(n1, (n2, n3))
         assert n1.contents() == n2.contents() == {"busy/file": b"new"}
         assert (n2.mount / "busy/file").read_text() == "new"
 
@@ -181,11 +185,11 @@ def test_file_stays_deleted_after_an_interrupted_change_of_its_directory() -> No
         shell(f"cd {n1.mount}; mkdir busy; touch busy/file")
         isolate_during_a_change(n1, (n2, n3))
         shell(f"rm {n2.mount}/busy/file")
-        n1.reconnect()
-        for node in (n1, n2, n3):
-            node.start("heal")
-        wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
-        expect(not (n2.mount / "busy/file").exists(), "the file stays deleted")
+        reconnect_and_heal(n1, (n2, n3))
+        has_returned = (n2.mount / "busy/file").exists()
+        shell(f"rm -f {n2.mount}/busy/file")  # The manual's workaround.
+        assert not any(node.contents() for node in (n1, n2, n3))
+        expect(not has_returned, "the file stays deleted")
 
 
 def test_restored_handles_equal_those_of_glusterfs() -> None:
