@@ -4,12 +4,14 @@ GlusterFS keeps these *marks* in extended attributes of the other bricks. The fu
 volume, so they need a mount namespace of their own.
 """
 
+import errno
 import os
 import stat
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Self
 
 from hamgr import programs
 from hamgr.drivers.replicated_directory import volume as volumes
@@ -38,9 +40,9 @@ def mark_changes(volume: Volume, node: NodeName, since: int, all_names: bool = F
     The node's brick must be stopped, and the other two must run. Raises OSError.
     """
     (third,) = {*volume.hosts} - {volume.node, node}
-    with mounted(volume, "changes", volumes.mount_volfile(volume)) as mount:
+    with mounted(volume, "changes", volumes.mount_volfile(volume)) as mount, _Errors() as errors:
         for handle, is_directory in _changed(volume, since - _MARGIN_S):
-            with unless_deleted():
+            with errors.deferred(), _unless_on_one_copy(mount):
                 # Skip a file whose changes the third copy is marked as lacking; that copy judges
                 # the file itself. Another mark could leave every copy marked as outdated, with none
                 # to heal from.
@@ -59,10 +61,51 @@ def mark_changes(volume: Volume, node: NodeName, since: int, all_names: bool = F
 
 def mark_all_names(volume: Volume, node: NodeName, directories: Iterable[uuid.UUID]) -> None:
     """Let GlusterFS compare each name in these directories with a node's. Raises OSError."""
-    with mounted(volume, "names", volumes.mount_volfile(volume)) as mount:
+    with mounted(volume, "names", volumes.mount_volfile(volume)) as mount, _Errors() as errors:
         for directory in directories:
-            with unless_deleted():
+            with errors.deferred():
                 _mark_directory(mount / ".gfid" / str(directory), node)
+
+
+class _Errors:
+    """Raises the first error only at the end, so that one file cannot leave the rest unmarked."""
+
+    def __init__(self) -> None:
+        self._first: OSError | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        if self._first:
+            raise self._first
+
+    @contextmanager
+    def deferred(self) -> Iterator[None]:
+        """Keep the block's OSError for the end, unless its file has just been deleted."""
+        try:
+            with unless_deleted():
+                yield
+        except OSError as error:
+            self._first = self._first or error
+
+
+@contextmanager
+def _unless_on_one_copy(mount: Path) -> Iterator[None]:
+    """Ignore the error for a file that the two running bricks cannot serve together.
+
+    One of them lacks the file if its client crashed while it created or deleted it, so that change
+    was never acknowledged. If only the arbiter is current, the stopped brick has the only current
+    content, and must not be marked. GlusterFS answers both with ENOTCONN, as if a brick were down.
+    Source: `afr_attempt_readsubvol_set` in GlusterFS 10.
+    """
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.ENOTCONN:
+            raise
+        # Open the root, which fails in the same way only if a brick is down.
+        os.scandir(mount).close()
 
 
 def has_marks(volume: Volume, node: NodeName) -> bool:

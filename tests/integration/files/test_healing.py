@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import uuid
 from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 
@@ -51,6 +52,29 @@ def test_copy_from_a_snapshot_is_healed_by_the_names_that_differ(arbiter: str) -
             node.start("heal")
         wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
         assert listing(n2) == listing(n1) == expected
+
+
+@pytest.mark.parametrize("arbiter", ["", "n3"])
+def test_file_that_a_crash_left_on_one_copy_does_not_end_the_marking(arbiter: str) -> None:
+    with running_volume(arbiter=arbiter) as (n1, n2, n3):
+        shell(f"cd {n1.mount}; for i in $(seq 20); do echo $i >file-$i; done")
+        n2.kill("brick")
+        # Leave what a client does that crashes between its requests to the bricks.
+        for path in sorted(n3.brick.glob("file-*"))[::2]:
+            shell(f"find {n3.brick} -samefile {path} -print0 | sort -z | xargs -0 rm")
+
+        with n1.entered() as volume:
+            marking.mark_changes(volume, n2.name, 0)
+        marked = [path.name for path in n1.brick.glob("file-*") if _lacks_data(path, n2)]
+        assert sorted(marked) == sorted(path.name for path in n3.brick.glob("file-*"))
+
+        n3.kill("brick")
+        with n1.entered() as volume, pytest.raises(OSError, match="not connected"):
+            marking.mark_changes(volume, n2.name, 0)
+
+
+def _lacks_data(path: Path, node: LoopbackNode) -> bool:
+    return bool(marking.read_mark(path, node.name).data)
 
 
 @pytest.mark.parametrize("arbiter", ["", "n3"])
