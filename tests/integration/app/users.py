@@ -25,6 +25,9 @@ from tests.lab import netns
 
 ERRORS = (OSError, http.client.HTTPException)
 COUNT = 3
+_REUSE_S = 9.0
+"""The proxy closes a connection that has been idle for ten seconds. A request that is sent at that
+moment fails, and a real browser would repeat it (L512; RFC 9112, section 9.3.1)."""
 
 
 class Browser:
@@ -41,16 +44,19 @@ class Browser:
         if not authority:
             self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
         self._kept = http.client.HTTPSConnection(hostname, port, context=self._context)
+        self._used_at = 0.0
 
     @contextmanager
     def connection(self) -> Iterator[http.client.HTTPConnection]:
-        """Yield the connection, after reopening it if the server has closed it."""
+        """Yield the connection, after reopening it if the server has closed it, or soon will."""
         kept = self._kept
+        is_expiring = time.monotonic() - self._used_at > _REUSE_S
         try:
-            if kept.sock is None or select.select([kept.sock], [], [], 0)[0]:
+            if kept.sock is None or is_expiring or select.select([kept.sock], [], [], 0)[0]:
                 kept.close()
                 kept.sock = self.connect()
             yield kept
+            self._used_at = time.monotonic()
         except BaseException:
             kept.close()
             raise

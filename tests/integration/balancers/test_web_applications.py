@@ -1,6 +1,7 @@
 """HAProxy and NGINX treat a web application alike, and drain a VIP without failing a request."""
 
 import json
+import select
 import socket
 import ssl
 import subprocess
@@ -27,6 +28,7 @@ from tests.integration.balancers.support import (
 )
 from tests.integration.field.support import wait_until
 from tests.support import certificates
+from tests.support.limitations import expect, known_limitation
 from tests.unit.config.applications import MINIMAL, stored_text, valid
 
 pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("server_units")]
@@ -239,6 +241,19 @@ def test_profile_can_take_the_address_from_a_trusted_proxy(balancer, listen, key
     balancer.start(f"{keys}directives = {json.dumps(proxy.settings.directives)}")
     get(listen, **{"X-Forwarded-For": "192.0.2.66, 198.51.100.7"})
     assert seen[0][2]["x-forwarded-for"] == ["198.51.100.7"]
+
+
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+@pytest.mark.parametrize(
+    "own", [pytest.param([], marks=known_limitation("L512")), ["timeout http-keep-alive 50s"]]
+)
+def test_connection_stays_open_between_requests(balancer, listen, keys, own):
+    balancer.start(f"{keys}directives = {json.dumps(own)}")
+    with closing(HTTPConnection(listen, timeout=30)) as connection:
+        connection.request("GET", "/")
+        connection.getresponse().read()
+        closed, _, _ = select.select([connection.sock], [], [], 15)
+    expect(not closed, "the connection stays open")
 
 
 @pytest.mark.parametrize("balancer", ["nginx"], indirect=True)
