@@ -60,9 +60,11 @@ def test_rename_that_waits_for_a_lost_clients_lock_finishes(app: App) -> None:
     wait_for(lambda: not second.attempt("test -e /mnt/lost/locked").returncode, "the mount")
     client = second.processes(r"^\S*/glusterfs .* /mnt/lost")
     try:
-        with traced(bricks, "-f", "-qq", "-o/dev/null", "--inject=/chmod:delay_exit=3s"):
-            second.run("systemd-run chmod 601 /mnt/lost/locked")
-            wait_for(lambda: first.run(f"find {adopted.BRICK}/locked -perm 601"), "the lock")
+        # Delay a change of the owner. Debian 13 changes a mode with fchmodat2(2), which Debian 12's
+        # strace does not know.
+        with traced(bricks, "-f", "-qq", "-o/dev/null", "--inject=/chown:delay_exit=3s"):
+            second.run("systemd-run chown daemon /mnt/lost/locked")
+            wait_for(lambda: first.run(f"find {adopted.BRICK}/locked -user daemon"), "the lock")
             second.signal(client, Signals.SIGSTOP)
         first.run(f"systemd-run mv {adopted.MOUNT}/next {adopted.MOUNT}/locked")
         time.sleep(5)
