@@ -143,7 +143,7 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
     """See [Backend health check](#backend-health-check)."""
     idle_timeout: TimeSpan | None = None
     """Time after which a silent connection is closed. The default is 1 minute for HTTP, and 1 hour
-    for TCP."""
+    for TCP. Between two HTTP requests, HAProxy waits 10 s."""
     max_connections: Annotated[int, Range(100)] = 4000
     """Maximum number of client connections. For NGINX, it applies to each worker process."""
     directives: tuple[str, ...] = ()
