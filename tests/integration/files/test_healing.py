@@ -1,11 +1,14 @@
 """A copy receives the writes that it has missed."""
 
+import errno
+import itertools
 import os
 import shutil
 import subprocess
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -71,6 +74,19 @@ def test_file_that_a_crash_left_on_one_copy_does_not_end_the_marking(arbiter: st
         n3.kill("brick")
         with n1.entered() as volume, pytest.raises(OSError, match="not connected"):
             marking.mark_changes(volume, n2.name, 0)
+
+
+def test_error_of_one_file_is_raised_after_the_others_are_marked() -> None:
+    with running_volume() as (n1, n2, _):
+        shell(f"cd {n1.mount}; for i in $(seq 5); do echo $i >file-$i; done")
+        n2.kill("brick")
+        results = itertools.chain([OSError(errno.EIO, "first")], itertools.repeat(mock.DEFAULT))
+        failing = mock.patch.object(
+            marking, "mark_file", wraps=marking.mark_file, side_effect=results
+        )
+        with failing, n1.entered() as volume, pytest.raises(OSError, match="first"):
+            marking.mark_changes(volume, n2.name, 0)
+        assert sum(_lacks_data(path, n2) for path in n1.brick.glob("file-*")) == 4
 
 
 def _lacks_data(path: Path, node: LoopbackNode) -> bool:
