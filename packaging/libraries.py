@@ -22,8 +22,8 @@ from typing import Any
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
-"""Those of Debian 12, Ubuntu 24.04, Debian 13 and Ubuntu 26.04."""
+PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+"""Those of Debian 12, Ubuntu 24.04, Debian 13 and Ubuntu 26.04, and the latest release."""
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 """The name of each Debian architecture in wheels and binutils."""
 GLIBC_MINOR = 36

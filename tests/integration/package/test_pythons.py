@@ -18,6 +18,7 @@ SYSTEM_LIBRARIES = {
     "3.12": ("psycopg==3.1.17", "scapy==2.5.0", "systemd-python==235"),  # As in Ubuntu 24.04.
     "3.13": PINNED,
     "3.14": PINNED,
+    "3.15": PINNED,
 }
 """The libraries that the package takes from the distribution."""
 
@@ -29,7 +30,7 @@ def unpack(package: Path, root: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    "version", ["3.12", "3.13", pytest.param("3.14", marks=pytest.mark.affected)]
+    "version", ["3.12", "3.13", "3.14", pytest.param("3.15", marks=pytest.mark.affected)]
 )
 def test_all_modules_load(version, tmp_path):
     prefix = conda.python(version)

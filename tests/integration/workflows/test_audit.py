@@ -23,9 +23,10 @@ ROOT = Path(__file__).resolve().parents[3]
 PINS = {
     canonicalize_name(name): version
     for name, version in re.findall(
-        r"^([\w.-]+)==(.+)", (ROOT / "constraints.txt").read_text(), re.M
+        r"^([\w.-]+)==([^;\n]+)$", (ROOT / "constraints.txt").read_text(), re.M
     )
 }
+"""The pins that hold for every Python. The package bundles one version of a library for all."""
 ADVISORY = "TEST-2026-1"
 
 
