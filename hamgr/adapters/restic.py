@@ -21,6 +21,7 @@ from urllib.parse import quote, unquote
 from msgspec import DecodeError, Struct, json
 
 from hamgr import programs
+from hamgr.adapters.process import syscalls
 from hamgr.programs import Unlimited
 
 T = TypeVar("T")
@@ -258,7 +259,10 @@ class Restic:
             raise ResticError("restic is not installed; run `apt-get install restic`")
         errors = deque[str](maxlen=50)
         began = time.monotonic()
-        with open(os.memfd_create("in"), "w+b") as given, open(os.memfd_create("out"), "rb") as out:
+        with (
+            open(syscalls.memfd_create("in"), "w+b") as given,
+            open(syscalls.memfd_create("out"), "rb") as out,
+        ):
             given.write(stdin)
             given.seek(0)
             with programs.started(

@@ -16,11 +16,11 @@ _PR_SET_TIMERSLACK = 29
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def memfd_create(name: str) -> int:
+def memfd_create(name: str, flags: int = 0) -> int:
     """Return a close-on-exec descriptor of a file in memory (memfd_create(2)). Raises OSError."""
     if hasattr(os, "memfd_create"):
-        return os.memfd_create(name, _MFD_CLOEXEC)
-    return call("memfd_create", name.encode(), _MFD_CLOEXEC)
+        return os.memfd_create(name, _MFD_CLOEXEC | flags)
+    return call("memfd_create", name.encode(), _MFD_CLOEXEC | flags)
 
 
 def pidfd_open(pid: int) -> int:

@@ -121,11 +121,16 @@ class Supervisor:
                 self._reported = report
 
     def _execute(self) -> None:
+        # Report every error. Otherwise only this thread would end, and the main thread would
+        # report a running job for as long as the agent permits it.
         try:
-            process = self._spawn()
-        except (OSError, ValueError) as error:
+            self._run_command()
+        except Exception as error:
             self._error = masked(f"cannot run the command: {error}", self._secrets)
-            process = None
+            self._output_ended.set()
+
+    def _run_command(self) -> None:
+        process = self._spawn()
         if process is None:
             self._output_ended.set()
             return
@@ -162,7 +167,7 @@ class Supervisor:
             raise ValueError(f"{problem}, or set the job's `user` to the owner of that file")
         groups = None if os.geteuid() else os.getgrouplist(user.pw_name, user.pw_gid)
         login = {"HOME": user.pw_dir, "USER": user.pw_name, "LOGNAME": user.pw_name}
-        with open(os.memfd_create("stdin"), "w+b") as stdin:
+        with open(syscalls.memfd_create("stdin"), "w+b") as stdin:
             stdin.write(spec["stdin"].encode())
             stdin.flush()
             stdin.seek(0)

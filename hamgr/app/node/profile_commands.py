@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from hamgr import programs
+from hamgr.adapters.process import syscalls
 from hamgr.adapters.process.masking import masked
 from hamgr.app.node.progress import show
 from hamgr.app.secrets import AppError
@@ -33,7 +34,7 @@ def run_step(
     last = deque[str](maxlen=5)
     # Pass the input in a memory file. The command runs as the application's user, and could not
     # open /dev/stdin if that were a pipe created by root.
-    with open(os.memfd_create("stdin"), "w+b") as text:
+    with open(syscalls.memfd_create("stdin"), "w+b") as text:
         text.write(app.render(stdin, "", secrets).encode())
         text.seek(0)
         with programs.started(

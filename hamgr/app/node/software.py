@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from hamgr import programs, systemctl
+from hamgr.adapters.process import syscalls
 from hamgr.app.node.applied import RUN_DIR, read_application
 from hamgr.app.node.progress import show
 from hamgr.app.secrets import AppError, explained
@@ -100,7 +101,7 @@ def _run_once(command: str) -> None:
     require_trusted(command)
     # Collect the output in a file. If the command started a daemon, a pipe would stay open, and
     # reading it would never end.
-    with open(os.memfd_create("output"), "w+", errors="replace") as output:
+    with open(syscalls.memfd_create("output"), "w+", errors="replace") as output:
         # Limit the time with timeout(1), because it also ends the command's children. Set the umask
         # to 022, so that the application's user can read the installed files.
         limited = ("timeout", "--verbose", "--kill-after=60", str(COMMAND_S))

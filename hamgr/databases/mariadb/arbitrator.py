@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
+from hamgr.adapters.process import syscalls
 from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.databases.bootstrap.membership import (
     JOIN_STAGGER,
@@ -133,7 +134,7 @@ def _certificates(config: Configure, stack: ExitStack) -> list[int]:
         identity = Identity(Path(directory))
         identity.renew(config, authority_secrets(config))
         for file in (identity.ca_file, identity.pem_file):
-            descriptor = os.memfd_create(file.name)
+            descriptor = syscalls.memfd_create(file.name)
             descriptors.append(descriptor)
             stack.callback(os.close, descriptor)
             os.write(descriptor, file.read_bytes())

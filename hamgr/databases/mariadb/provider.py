@@ -15,6 +15,7 @@ The module imports nothing of hamgr, so that it adds little to the server's star
 Sources: Percona's report PXC-4343; elf(5).
 """
 
+import ctypes
 import os
 import struct
 import sys
@@ -69,13 +70,21 @@ def _dynamic_symbols(library: bytes) -> Iterator[tuple[bytes, int]]:
                 yield library[name_start : library.index(0, name_start)], offset
 
 
+def _inherited_memory_file() -> int:
+    """Return a descriptor that outlasts exec. Some builds of Python lack `os.memfd_create`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"galera", 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
 def main(library: str, *server: str) -> None:
     """Replace this process with the server. Exit with status 1 if it cannot be started."""
     try:
         with open(library, "rb") as original:
             corrected = without_shutdown_alert(original.read())
         # A file on a disk would need a file system that is mounted without `noexec`.
-        with open(os.memfd_create("galera", flags=0), "wb") as copy:
+        with open(_inherited_memory_file(), "wb") as copy:
             copy.write(corrected)
             copy.flush()
             os.execv(server[0], [*server, f"--wsrep_provider=/proc/self/fd/{copy.fileno()}"])

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from hamgr.adapters.process import syscalls
 from hamgr.drivers.ocf import shim
 from hamgr.drivers.ocf.commands import USAGE, CommandHandler, CommandOutput
 
@@ -146,8 +147,8 @@ def _program() -> bytes:
 def _program_in_memory() -> str:
     """Return a path at which the agent's child processes can execute the shim."""
     try:
-        descriptor = os.memfd_create("hamgr-shim", os.MFD_CLOEXEC | _MFD_EXEC)
+        descriptor = syscalls.memfd_create("hamgr-shim", _MFD_EXEC)
     except OSError:
-        descriptor = os.memfd_create("hamgr-shim", os.MFD_CLOEXEC)
+        descriptor = syscalls.memfd_create("hamgr-shim")
     os.write(descriptor, _program())
     return f"/proc/{os.getpid()}/fd/{descriptor}"

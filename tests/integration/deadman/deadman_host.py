@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hamgr import deadman
+from hamgr.adapters.process import syscalls
 from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -124,26 +125,26 @@ class Agent:
     def adopt(self, deadman_pid: int) -> None:
         """Record the deadman's pid, so that `close` kills it even if it is orphaned."""
         self.deadman_pid = deadman_pid
-        self._deadman_pidfds.append(os.pidfd_open(deadman_pid))
+        self._deadman_pidfds.append(syscalls.pidfd_open(deadman_pid))
 
     def close(self) -> None:
         """Kill the agent and its deadman processes, which would keep its pipes open."""
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
         with contextlib.suppress(OSError):
             self._deadman_pidfds += [
-                os.pidfd_open(int(child)) for child in children.read_text().split()
+                syscalls.pidfd_open(int(child)) for child in children.read_text().split()
             ]
         self.process.kill()
         for pidfd in self._deadman_pidfds:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
         self.process.communicate()
 
 
 def wait_for_exit(process: int, within: float = EVENT_TIMEOUT_S) -> None:
     with contextlib.suppress(ProcessLookupError):
-        pidfd = os.pidfd_open(process)
+        pidfd = syscalls.pidfd_open(process)
         try:
             assert select.select([pidfd], [], [], within)[0], f"process {process} did not end"
         finally:

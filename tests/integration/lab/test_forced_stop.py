@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.process import cgroup
+from hamgr.adapters.process import cgroup, syscalls
 from tests.integration.lab.harness import running_lab, settled_harness
 from tests.integration.lab.services import group_toml, node_dir
 from tests.lab.lab import Lab
@@ -32,7 +32,7 @@ def test_service_is_killed_before_another_node_starts_it(
 ) -> None:
     with running_lab("stubborn", custom_groups=STUBBORN) as lab, settled_harness(lab) as harness:
         holder = harness.client.served_by
-        process = os.pidfd_open(int((node_dir(lab, holder) / "work.pid").read_text()))
+        process = syscalls.pidfd_open(int((node_dir(lab, holder) / "work.pid").read_text()))
         try:
             fault(lab, holder)
             assert harness.wait_moved_from(holder)

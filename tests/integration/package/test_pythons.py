@@ -1,5 +1,6 @@
 """The modules load with the later versions of Python, and on arm64. The nodes cover Python 3.11."""
 
+import subprocess
 import sys
 from pathlib import Path
 
@@ -13,12 +14,14 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 CHECK_IMPORTS = str(images.ROOT / "packaging/check_imports.py")
 CHECK_SAMPLE = ("-m", "hamgr", "config", "check", "--no-files", f"{images.ROOT}/etc/hamgr.toml")
-PINNED = (f"--constraint={images.ROOT}/constraints.txt", "psycopg", "scapy", "systemd-python")
+LATEST = "3.15"
+CONSTRAINTS = f"--constraint={images.ROOT}/constraints.txt"
+PINNED = (CONSTRAINTS, "psycopg", "scapy", "systemd-python")
 SYSTEM_LIBRARIES = {
     "3.12": ("psycopg==3.1.17", "scapy==2.5.0", "systemd-python==235"),  # As in Ubuntu 24.04.
     "3.13": PINNED,
     "3.14": PINNED,
-    "3.15": PINNED,
+    LATEST: PINNED,
 }
 """The libraries that the package takes from the distribution."""
 
@@ -30,7 +33,7 @@ def unpack(package: Path, root: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    "version", ["3.12", "3.13", "3.14", pytest.param("3.15", marks=pytest.mark.affected)]
+    "version", ["3.12", "3.13", "3.14", pytest.param(LATEST, marks=pytest.mark.affected)]
 )
 def test_all_modules_load(version, tmp_path):
     prefix = conda.python(version)
@@ -41,6 +44,17 @@ def test_all_modules_load(version, tmp_path):
     python.symlink_to(prefix / "bin/python3")
     run(str(python), "-I", CHECK_IMPORTS)
     run(str(python), "-I", *CHECK_SAMPLE)
+
+
+@pytest.mark.timeout(1800)
+def test_unit_tests_pass_with_the_latest_python(tmp_path):
+    """Unlike Debian's Python, conda-forge's also lacks some functions of `os`."""
+    python = f"{tmp_path}/bin/python3"
+    run(f"{conda.python(LATEST)}/bin/python3", "-m", "venv", str(tmp_path))
+    install = ("install", "--no-compile", CONSTRAINTS, f"--editable={images.ROOT}[test]")
+    subprocess.run([python, "-m", "pip", "--quiet", *install], check=True)
+    options = ("-q", "-n2", "--place=quick", "tests/unit")
+    subprocess.run([python, "-m", "pytest", *options], cwd=images.ROOT, check=True)
 
 
 def test_package_for_arm64_runs_under_emulation(tmp_path):

@@ -73,6 +73,11 @@ def test_a_late_start_runs_nothing(tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
+def test_an_unforeseen_error_fails_the_run(tmp_path):
+    start(tmp_path, "true", permit_s=60, stdin=None).communicate()
+    assert read(tmp_path / REPORT)["state"] == "failed"
+
+
 def test_an_unknown_user_fails_the_run(tmp_path):
     start(tmp_path, "true", user="no-such-user").communicate()
     assert read(tmp_path / REPORT)["state"] == "failed"
