@@ -122,7 +122,7 @@ class _Connection(HttpToolsProtocol):
         if self._waiting is not None:
             self._waiting.cancel()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self._bytes += len(data)
         if self._bytes > REQUEST_BYTES_MAX:
             self.send_400_response(f"The request exceeds {REQUEST_BYTES_MAX} bytes.")
