@@ -98,7 +98,9 @@ class DiskWorker:
         if result.cancel():
             if job is not self._jobs[0]:
                 self._jobs.remove(job)
-            raise OSError(f"cannot {description} within {self._deadline_s:g} s: {self.problem}")
+            # The current job's deadline counts from its own start, so it may not have passed yet.
+            cause = self.problem or "the disk is too slow"
+            raise OSError(f"cannot {description} within {self._deadline_s:g} s: {cause}")
         return result.result()
 
     async def close(self, within_s: float) -> None:

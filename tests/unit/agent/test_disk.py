@@ -5,7 +5,8 @@ import threading
 
 import pytest
 
-from hamgr.agent.disk import DiskWorker
+from hamgr.agent.disk import DEADLINE_S, DiskWorker
+from tests.support.virtual_time import VirtualTimeLoop
 
 pytestmark = pytest.mark.quick
 
@@ -100,17 +101,45 @@ def test_hanging_disk_does_not_block_the_event_loop() -> None:
 
 
 def test_call_behind_a_hanging_job_fails_at_its_deadline_and_never_runs() -> None:
-    release, ran, changes = threading.Event(), list[str](), list[bool]()
+    release, ran = threading.Event(), list[str]()
 
     async def scenario() -> None:
-        disk = DiskWorker(deadline_s=0.05, changed=changes.append)
+        changes = asyncio.Queue[bool]()
+        disk = DiskWorker(deadline_s=0.05, changed=changes.put_nowait)
         disk.submit("save the plan revision", release.wait)
-        with pytest.raises(OSError):
-            await disk.call("save the configuration", lambda: ran.append("late"))
-        assert disk.problem and changes == [False]
-        release.set()
+        try:
+            with pytest.raises(OSError):
+                await disk.call("save the configuration", lambda: ran.append("late"))
+            assert await changes.get() is False
+            assert disk.problem
+        finally:
+            release.set()
         await disk.close(60)
+        assert changes.get_nowait() is True
+        assert changes.empty()
         assert not disk.problem
 
     asyncio.run(scenario())
-    assert (ran, changes) == ([], [False, True])
+    assert ran == []
+
+
+def test_call_names_a_cause_before_the_current_job_counts_as_hanging() -> None:
+    release, loop = threading.Event(), VirtualTimeLoop()
+
+    def stall() -> None:
+        loop.now += DEADLINE_S / 2
+
+    async def scenario() -> str:
+        disk = DiskWorker()
+        loop.call_soon(stall)
+        disk.submit("save the plan revision", release.wait)
+        try:
+            with pytest.raises(OSError) as raised:
+                await disk.call("save the configuration", lambda: None)
+            assert not disk.problem
+        finally:
+            release.set()
+        return str(raised.value)
+
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        assert runner.run(scenario()).rpartition(":")[2].strip()
