@@ -547,8 +547,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
                 details[BLOCKED] = "yes"
         elif self._adoption_error:
             details[ERROR] = self._adoption_error
-        if self._evidence.login_refusal:
-            details.setdefault(WARNING, self._evidence.login_refusal)
+        if warning := self._evidence.login_refusal or self._evidence.warning():
+            details.setdefault(WARNING, warning)
         if self._save_error:
             details.setdefault(ERROR, self._save_error)
         own = self._member.report.server.client_settings

@@ -157,9 +157,12 @@ class Machine:
                     found.append(int(process.name))
         return found
 
-    def kill(self) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         for pid in self.pids():
-            os.kill(pid, signal.SIGKILL)
+            os.kill(pid, number)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
 
 
 @contextmanager
@@ -281,6 +284,25 @@ class SingleMember:
 
         machine.data.rmdir()
         machine.database.prepare(machine.data)
+        asyncio.run(scenario())
+
+    def test_reports_that_most_commits_are_slow(self, machine: Machine) -> None:
+        async def scenario() -> None:
+            async with machine.running():
+                await machine.act("start")
+                await machine.insert(1)
+                await machine.wait(lambda: machine.statuses[-1].last_flush)
+                await machine.wait(lambda: WARNING not in machine.member.details)
+                deadline = time.monotonic() + WAIT_S
+                while WARNING not in machine.member.details:
+                    assert time.monotonic() < deadline, machine.member
+                    # Imitate a CPU quota. Each commit waits, but too briefly to count as blocked.
+                    machine.send_signal(signal.SIGSTOP)
+                    await asyncio.sleep(2.5)
+                    machine.send_signal(signal.SIGCONT)
+                    await asyncio.sleep(0.4)
+                await machine.wait(lambda: WARNING not in machine.member.details)
+
         asyncio.run(scenario())
 
     def test_leaves_a_foreign_directory_alone(self, machine: Machine) -> None:
