@@ -1,12 +1,13 @@
 """A hung or failing disk moves the primary, and a slow or shared one does not (rules R12, R13)."""
 
 import logging
+import signal
 import time
 from collections.abc import Iterator
 
 import pytest
 
-from hamgr.model.database.summary import LAST_FLUSH
+from hamgr.model.database.summary import LAST_FLUSH, WARNING
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.disks import Disk, LoopMount
 from tests.integration.install.nodes import Node, wait_for
@@ -14,6 +15,7 @@ from tests.integration.postgresql.replication import wait_replicated
 from tests.integration.postgresql.writer import Writer, by_former_primaries
 from tests.soak.database import running
 from tests.soak.postgresql import Postgresql
+from tests.support.limitations import expect, known_limitation
 
 log = logging.getLogger(__name__)
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
@@ -86,6 +88,21 @@ def test_slow_disk_and_shared_fault_move_nothing(database, writer):
         disk(node).repair()
     wait_writing(writer)
     assert database.sql(primary, "SELECT pg_postmaster_start_time()") == started
+
+
+@known_limitation("L513")
+def test_commits_that_always_wait_for_slow_replicas_are_reported(database, writer):
+    primary, began = database.holder(), time.monotonic_ns()
+    senders = primary.processes("^postgres: .*walsender")
+    for _ in range(10):
+        primary.signal(senders, signal.SIGSTOP)
+        try:
+            time.sleep(2)
+            details = database.member(primary)["details"]
+        finally:
+            primary.signal(senders, signal.SIGCONT)
+    assert writer.longest_gap_s(began) > 1
+    expect(WARNING in details, "the primary reports its slow commits")
 
 
 def test_primary_moves_if_all_its_disks_hang(database, writer):
