@@ -61,6 +61,8 @@ class Database(Cluster, ABC):
     """Matches the command line of the server's main process."""
     errors: ClassVar[tuple[type[Exception], ...]]
     """The errors of the client library, and OSError."""
+    has_client_timeout: ClassVar[bool] = False
+    """The writer gives up on a slow answer of a running server."""
     packages: ClassVar[tuple[str, ...]] = ()
     server_packages: ClassVar[tuple[str, ...]] = ("libzookeeper-java",)
     """Matches the server's Debian packages. The default is for a server that has none."""

@@ -115,6 +115,22 @@ def slow_answers(spans: Iterable[Span], cpu_quotas: Sequence[Span]) -> list[Span
     ]
 
 
+def reported_as_slow(
+    spans: Iterable[Span], cpu_quotas: Sequence[Span], alerts: Sequence[Alert]
+) -> list[Span]:
+    """Return the outages that began under a CPU quota, and led to a warning about a service.
+
+    For a client with a short timeout, a series of slow answers is one long outage.
+    """
+    warned = [each.at for each in alerts if "] warning: service_problem/" in each.title]
+    return [
+        (began, ended)
+        for began, ended in spans
+        if any(start <= began < end for start, end in cpu_quotas)
+        and any(began <= at <= ended + DELIVERY for at in warned)
+    ]
+
+
 def agrees(reported_s: float, observed_s: float, faults: int, slow_s: float = 0) -> bool:
     """Whether two downtimes differ by at most 10 %, or one probe interval per fault.
 

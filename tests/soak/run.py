@@ -118,10 +118,15 @@ class Run:
         spans = self._outages()
         # Users need both their pages and their commits.
         spans[monitoring.USERS] = of_users = [span for own in spans.values() for span in own]
-        self._missed_alerts += monitoring.missed(of_users, self._alerts, self._cold_starts)
+        timed_out = []
+        if self.database.has_client_timeout:
+            timed_out = monitoring.reported_as_slow(of_users, self._cpu_quotas, self._alerts)
+        unexplained = [span for span in of_users if span not in timed_out]
+        self._missed_alerts += monitoring.missed(unexplained, self._alerts, self._cold_starts)
         for group in (GROUP, monitoring.USERS):
             observed_s = monitoring.seconds(spans[group])
-            slow_s = monitoring.seconds(monitoring.slow_answers(spans[group], self._cpu_quotas))
+            slow = monitoring.slow_answers(spans[group], self._cpu_quotas)
+            slow_s = monitoring.seconds([*slow, *timed_out])
             for node, down_s in reports.items():
                 lines.append(f"{group}: client {observed_s:.1f} s, {node} {down_s[group]:.1f} s")
                 if not monitoring.agrees(down_s[group], observed_s, self._injections, slow_s):

@@ -104,6 +104,7 @@ class Mongodb(SelfElecting):
 
     product: ClassVar[mongodb.Mongodb] = mongodb.Mongodb()
     driver, errors, server_pattern = product.driver, product.errors, r"^\S*/mongod "
+    has_client_timeout = True
 
     @contextmanager
     def replay_paused(self, node: Node) -> Iterator[None]:

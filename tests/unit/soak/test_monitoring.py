@@ -3,7 +3,15 @@
 import pytest
 
 from hamgr.model.types import SECOND
-from tests.soak.monitoring import Alert, agrees, missed, outages, seconds, slow_answers
+from tests.soak.monitoring import (
+    Alert,
+    agrees,
+    missed,
+    outages,
+    reported_as_slow,
+    seconds,
+    slow_answers,
+)
 
 pytestmark = pytest.mark.quick
 
@@ -30,6 +38,15 @@ def test_report_may_omit_only_short_pauses_under_a_cpu_quota() -> None:
     assert slow_answers([short, long, later], [(0, 30 * SECOND)]) == [short]
     assert agrees(71, 100, 1, 20)
     assert not agrees(69, 100, 1, 20) and not agrees(111, 100, 1, 20)
+
+
+def test_long_outage_counts_as_slow_only_with_a_cpu_quota_and_a_warning() -> None:
+    span, quota = (5 * SECOND, 45 * SECOND), (0, 50 * SECOND)
+    warning = Alert(20 * SECOND, "[hamgr crm] warning: service_problem/crm/db/n1")
+    unrelated = warning._replace(title="[hamgr crm] warning: anomaly/lag")
+    assert reported_as_slow([span], [quota], [warning]) == [span]
+    assert not reported_as_slow([span], [], [warning])
+    assert not reported_as_slow([span], [quota], [unrelated, warning._replace(at=SECOND)])
 
 
 def test_outage_counts_although_the_last_success_precedes_the_start() -> None:
