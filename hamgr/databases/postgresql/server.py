@@ -14,6 +14,7 @@ from hamgr.databases.backup.monitor import AccessCheck
 from hamgr.databases.postgresql import (
     adoption,
     collations,
+    commit_waits,
     listeners,
     programs,
     rebuild,
@@ -147,6 +148,7 @@ class PostgresServer:
         self._is_open = False
         """The postmaster has finished its start, whether or not a session can be opened."""
         self._unused: bool | None = None
+        self._commit_waits = commit_waits.CommitWaits()
         self._receiver_age = _Age()
         self._recovery_age = _Age()
         self._wal_end: tuple[object, int | None] = None, None
@@ -196,6 +198,7 @@ class PostgresServer:
             periodic.refusals.connections or periodic.login_refusal,
             periodic.refusals.schema_change,
             periodic.refusals.sessions,
+            self._commit_waits.times.warning(),
             periodic.slot_warning,
         )
         details = {
@@ -458,7 +461,7 @@ class PostgresServer:
         )
 
     async def _observe_primary(self, seen: PromotionObservation) -> PromotionObservation:
-        connections, rows, [(awaits_flush,)] = await self._session.results(
+        connections, rows, [(awaits_flush,)], [transactions] = await self._session.results(
             # These connections matter for a suspension (rule R11). The port of a Unix socket is -1.
             # The server's own user and monitoring roles are no applications.
             "SELECT DISTINCT host(client_addr), client_port "
@@ -469,9 +472,10 @@ class PostgresServer:
             "SELECT pg_current_wal_flush_lsn() - '0/0', application_name, flush_lsn - '0/0' "
             "FROM (SELECT) AS one LEFT JOIN pg_stat_replication "
             "ON state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL; "
-            "SELECT count(*) > 0 FROM pg_stat_get_activity(NULL) WHERE lower(wait_event) IN "
-            "('walwrite', 'walsync', 'walinitwrite', 'walinitsync', 'walinsert')"
+            "SELECT count(*) > 0 FROM pg_stat_get_activity(NULL) "
+            f"WHERE lower(wait_event) IN ({commit_waits.WAL_WAITS}); {commit_waits.QUERY}"
         )
+        self._commit_waits.observe(commit_waits.Transactions(*transactions), time.monotonic())
         offsets = {int(rows[0][0]), *(int(row[2] or 0) for row in rows)}
         nodes = {replica_name(node): node for node in self._files.service.policy.members}
         return replace(
@@ -541,6 +545,7 @@ class PostgresServer:
         self._monitor.update(is_primary=False)
         self._access.update(is_replica=False)
         self._unused = None
+        self._commit_waits = commit_waits.CommitWaits()
         await self._stop_periodic()
         self._periodic.reset()
 

@@ -7,15 +7,13 @@ from collections.abc import Callable
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.adapters.runtime.periodic import until_next_period
+from hamgr.databases.runtime.commit_times import CommitTimes
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.summary import LOGIN_FAILS, LOGIN_REFUSED
 from hamgr.model.types import CRASH_WINDOW, CRASHES_MAX, Instant
 
 COMMIT_INTERVAL_S = 1.0
 STALLED_AFTER_S = 4.0
-SLOW_COMMIT_S = 1.0
-JUDGED_COMMITS = 5
-"""The primary is slow if most of this many test commits have taken longer than SLOW_COMMIT_S."""
 LOGIN_INTERVAL_S = 5.0
 LOGIN_FAILURES_MAX = 3
 """The number of failed logins in a row after which a server is restarted (rule M14)."""
@@ -36,7 +34,7 @@ class Evidence:
         self.was_blocked = False
         """The last test commit has raised CommitBlockedError."""
         self._committing_since: float | None = None
-        self._durations_s: deque[float] = deque(maxlen=JUDGED_COMMITS)
+        self._times = CommitTimes()
         self._error = ""
         self.login_error = self.login_refusal = ""
         """The fault of the server, or the other cause, for which the last login has failed."""
@@ -64,7 +62,7 @@ class Evidence:
         while True:
             if not may_write():
                 self.last_flush = 0
-                self._durations_s.clear()
+                self._times.clear()
                 self._error = ""
                 self.was_blocked = False
                 await asyncio.sleep(until_next_period(COMMIT_INTERVAL_S / 4))
@@ -72,7 +70,7 @@ class Evidence:
             self._committing_since = time.monotonic()
             try:
                 await run_blocking(commit)
-                self._durations_s.append(time.monotonic() - self._committing_since)
+                self._times.record(time.monotonic() - self._committing_since)
                 self.last_flush = int(time.time())
                 self._error = ""
                 self.was_blocked = False
@@ -113,16 +111,5 @@ class Evidence:
         return self._error
 
     def warning(self) -> str:
-        """Return the report that the primary commits too slowly, or "".
-
-        Commits that each end just before they are overdue cause no error, although clients with a
-        shorter timeout all fail. A single wait, as for a backup's lock, is not reported.
-        """
-        slow = sum(duration_s > SLOW_COMMIT_S for duration_s in self._durations_s)
-        if slow <= JUDGED_COMMITS // 2 or self.error():
-            return ""
-        return (
-            f"most commits take longer than {SLOW_COMMIT_S:g} s, so clients may time out; check "
-            "the processors and disks of all members, and run `hamgr switchover` if only this "
-            "node is slow"
-        )
+        """Return the report that the test commits succeed, but mostly slowly, or ""."""
+        return "" if self.error() else self._times.warning()

@@ -15,7 +15,6 @@ from tests.integration.postgresql.replication import wait_replicated
 from tests.integration.postgresql.writer import Writer, by_former_primaries
 from tests.soak.database import running
 from tests.soak.postgresql import Postgresql
-from tests.support.limitations import expect, known_limitation
 
 log = logging.getLogger(__name__)
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
@@ -90,7 +89,6 @@ def test_slow_disk_and_shared_fault_move_nothing(database, writer):
     assert database.sql(primary, "SELECT pg_postmaster_start_time()") == started
 
 
-@known_limitation("L513")
 def test_commits_that_always_wait_for_slow_replicas_are_reported(database, writer):
     primary, began = database.holder(), time.monotonic_ns()
     senders = primary.processes("^postgres: .*walsender")
@@ -102,7 +100,9 @@ def test_commits_that_always_wait_for_slow_replicas_are_reported(database, write
         finally:
             primary.signal(senders, signal.SIGCONT)
     assert writer.longest_gap_s(began) > 1
-    expect(WARNING in details, "the primary reports its slow commits")
+    assert WARNING in details
+    wait_for(lambda: WARNING not in database.member(primary)["details"], "the end of the warning")
+    assert database.holder().name == primary.name
 
 
 def test_primary_moves_if_all_its_disks_hang(database, writer):
