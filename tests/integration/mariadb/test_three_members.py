@@ -15,6 +15,7 @@ import pymysql
 import pytest
 
 from hamgr.files import is_synchronous
+from hamgr.model.database.summary import WARNING
 from tests.integration.install.cluster import VIP, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.install.tracing import traced
@@ -203,6 +204,28 @@ def test_replica_with_a_locked_table_does_not_stop_the_writer(cluster: Galera):
         cluster.wait_written()
         with pytest.raises(pymysql.Error):
             cursor.execute("UNLOCK TABLES")
+
+
+def test_commits_that_always_wait_for_a_slow_replica_are_reported(cluster: Galera):
+    cluster.wait_healthy()
+    holder, replica = cluster.holder(), cluster.replicas()[-1]
+    server = replica.processes(cluster.server_pattern)
+
+    def is_reported() -> bool:
+        return WARNING in cluster.member(holder)["details"]
+
+    def is_reported_after_pause() -> bool:
+        # Imitate a CPU quota. Each commit waits, but too briefly for an eviction.
+        replica.signal(server, signal.SIGSTOP)
+        try:
+            time.sleep(2.2)
+            return is_reported()
+        finally:
+            replica.signal(server, signal.SIGCONT)
+
+    wait_for(is_reported_after_pause, "the warning")
+    wait_for(lambda: not is_reported(), "the end of the warning")
+    assert cluster.holder() == holder
 
 
 def test_switchover_needs_no_named_target(cluster: Galera):

@@ -102,7 +102,7 @@ def test_commits_that_always_wait_for_slow_replicas_are_reported(database, write
     assert writer.longest_gap_s(began) > 1
     assert WARNING in details
     wait_for(lambda: WARNING not in database.member(primary)["details"], "the end of the warning")
-    assert database.holder().name == primary.name
+    assert database.holder() == primary
 
 
 def test_primary_moves_if_all_its_disks_hang(database, writer):
