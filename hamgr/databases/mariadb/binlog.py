@@ -14,6 +14,7 @@ import shutil
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -26,6 +27,7 @@ _HEADER = struct.Struct("<IB4xI6x")
 _WHOLE_HEADER = struct.Struct("<IBIIIH")
 """The time, the type, the server's ID, the size, the next event's offset, and the flags."""
 _CHECKSUM_BYTES = 4
+_XID_BYTES = 8
 _STOP = 3
 _ROTATE = 4
 _FORMAT = 15
@@ -80,12 +82,33 @@ def locate(directory: Path, marker: str) -> LogPosition | None:
 def collect(first: Path, last: Path, target: Path) -> int:
     """Put a range of logs into a directory, where no purge removes them. Return their size."""
     for number in range(_number(first), _number(last) + 1):
-        file = first.with_suffix(f".{number:06}")
-        try:
-            (target / file.name).hardlink_to(file)
-        except OSError:  # The target is on another file system.
-            shutil.copyfile(file, target / file.name)
+        _link_or_copy(first.with_suffix(f".{number:06}"), target)
     return sum(each.stat().st_size for each in files(target))
+
+
+def collect_remaining(first: Path, last: Path, target: Path) -> None:
+    """Like `collect`, but omit the logs that have been purged."""
+    for file in files(last.parent):
+        if _number(first) <= _number(file) <= _number(last):
+            with suppress(FileNotFoundError):
+                _link_or_copy(file, target)
+
+
+def position_of_data(reported: LogPosition, recovered: int) -> LogPosition | None:
+    """Return where the logs continue a copy of the data, or None if they do not reach back to it.
+
+    `recovered` is Galera's number of the copy's last transaction, and each commit in the log has
+    its number as the XID. Schema changes have none, so `reported`, the position that the server
+    gave for the copy, stands if it has the same commits before it.
+    """
+    omits_commit = False
+    for path in reversed(files(reported.file.parent)):
+        for end, number in reversed([*_commits(path)]):
+            is_before = (_number(path), end) <= (_number(reported.file), reported.offset)
+            if number <= recovered:
+                return reported if is_before and not omits_commit else LogPosition(path, end)
+            omits_commit |= is_before
+    return None
 
 
 def first_since(start: LogPosition, logs: Sequence[Path], at: int) -> LogPosition | None:
@@ -110,8 +133,7 @@ def has_schema_change(start: LogPosition) -> bool:
             with open(path, "rb") as file:
                 first = start.offset if path == start.file else len(_MAGIC)
                 for _, _, kind, _ in _events(file, first):
-                    file.seek(_GTID_FLAGS_OFFSET, os.SEEK_CUR)
-                    if kind == _GTID and int.from_bytes(file.read(1)) & _IS_DDL:
+                    if kind == _GTID and _is_schema_change(file):
                         return True
     return False
 
@@ -143,6 +165,32 @@ def close_if_complete(path: Path, recovered: int) -> None:
         file.write(stop + _checksum(stop))
         file.flush()
         os.fsync(file.fileno())
+
+
+def _link_or_copy(file: Path, directory: Path) -> None:
+    try:
+        (directory / file.name).hardlink_to(file)
+    except OSError:  # The directory is on another file system.
+        shutil.copyfile(file, directory / file.name)
+
+
+def _is_schema_change(file: BinaryIO) -> bool:
+    """Read the flags of the GTID event at whose body the file is."""
+    file.seek(_GTID_FLAGS_OFFSET, os.SEEK_CUR)
+    return bool(int.from_bytes(file.read(1)) & _IS_DDL)
+
+
+def _commits(path: Path) -> Iterator[tuple[int, int]]:
+    """Yield the end and the XID of each complete transaction that changes only rows."""
+    is_schema_change = False
+    with open(path, "rb") as file:
+        for offset, _, kind, size in _events(file, len(_MAGIC)):
+            if kind == _GTID:
+                is_schema_change = _is_schema_change(file)
+            elif kind == _COMMIT and not is_schema_change:
+                xid = file.read(_XID_BYTES)
+                if len(xid) == _XID_BYTES:
+                    yield offset + size, int.from_bytes(xid, "little")
 
 
 def _last_event(file: BinaryIO) -> bytes:

@@ -27,7 +27,7 @@ from hamgr.databases.mariadb.backup.recovery import (
     DATA,
     LOGS,
     LogRecovery,
-    backup_position,
+    align_logs,
     program_error,
     require_space,
 )
@@ -119,6 +119,8 @@ async def _store_backup(
         ),
     )
     reserve = copy_reserve(directory)
+    # Begin with the log before the current one, which may still be without a commit.
+    earliest_log = binlog.files(archive.data)[-2:][0]
 
     async def attempt() -> bool:
         return await copy_safely(archive, lambda: keeping_free(reserve, [directory], run(*copy)))
@@ -140,13 +142,15 @@ async def _store_backup(
     # Include the logs up to a new marker in the backup. All members log that marker, so the logs of
     # any member can continue the backup from there.
     _, entry = await archive.store_logs(is_final=True)
-    start = backup_position(directory, archive.data)
     end = binlog.locate(archive.data, entry.end)
     if end is None:
         raise ServerError("the server has restarted during the backup", "repeat it")
     (directory / LOGS).mkdir()
-    binlog.collect(start.file, end.file, directory / LOGS)
+    # Keep all logs that the backup may need: only the prepared data shows which is the first, and
+    # that one can be purged by then.
+    await run_blocking(lambda: binlog.collect_remaining(earliest_log, end.file, directory / LOGS))
     await run("--prepare")
+    await run_blocking(lambda: align_logs(directory))
     copied = DataDirectory(directory / DATA)
     original = DataDirectory(archive.data)
     if omitted := copied.incomplete_tables() - original.incomplete_tables():

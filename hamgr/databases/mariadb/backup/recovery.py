@@ -25,6 +25,7 @@ from hamgr.databases.mariadb import binlog, options
 from hamgr.databases.mariadb.backup import applier
 from hamgr.databases.mariadb.backup.archive import LogArchive
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry
+from hamgr.databases.mariadb.directory import GaleraPosition
 from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.mysql.settings import arguments
@@ -67,12 +68,34 @@ def require_space(directory: Path, size: int) -> None:
 
 def backup_position(directory: Path, logs: Path) -> binlog.LogPosition:
     """Return where the backup in a directory ends, with the file's name in `logs`. Blocks."""
-    for file in (directory / DATA).glob(
-        "*backup_binlog_info"
-    ):  # The prefix depends on the version.
-        name, offset, *_ = file.read_text().split()
-        return binlog.LogPosition(logs / Path(name).name, int(offset))
-    raise ServerError("the backup has no position in the binary log", "take a new backup")
+    name, offset, *_ = _info_file(directory, "binlog").read_text().split()
+    return binlog.LogPosition(logs / Path(name).name, int(offset))
+
+
+def align_logs(directory: Path) -> None:
+    """Make the position and the first log of a prepared backup agree with its data. Blocks.
+
+    Galera suspends commits for mariadb-backup, except on the donor of a state transfer. There, the
+    program reads the position at another moment than the data, and a restore would omit or repeat
+    the commits in between. Raises ServerError or OSError.
+    """
+    logs = directory / LOGS
+    recovered = GaleraPosition.find("{}:{}", _info_file(directory, "galera").read_text())
+    reported = backup_position(directory, logs)
+    start = binlog.position_of_data(reported, recovered.number) if recovered else None
+    files = binlog.files(logs)
+    if start is None or start.file not in files:
+        raise ServerError("the binary log lacks the backup's last commit", "repeat the backup")
+    _info_file(directory, "binlog").write_text(f"{start.file.name}\t{start.offset}\n")
+    for file in files[: files.index(start.file)]:
+        file.unlink()
+
+
+def _info_file(directory: Path, kind: str) -> Path:
+    # The prefix depends on the version.
+    for file in (directory / DATA).glob(f"*backup_{kind}_info"):
+        return file
+    raise ServerError(f"the backup lacks its file {kind}_info", "take a new backup")
 
 
 class PrivateServer:
@@ -145,6 +168,12 @@ class LogRecovery:
         # Have the kernel kill the server if this process dies. The server ignores the signal that
         # `execute` uses for that.
         argv = ("setpriv", "--pdeathsig", "KILL", "--", *server.command)
+        # A donor's backup can contain transactions in the middle of their commit, with which the
+        # server refuses to start. Roll them back: they follow the position of `align_logs`, so the
+        # logs repeat them. Ignore the exit status, which is 1 if a second transactional engine is
+        # installed; the next start reports any real fault.
+        with suppress(ServerError):
+            await execute(*argv, "--bootstrap", "--tc_heuristic_recover=ROLLBACK", timeout_s=None)
         process = asyncio.create_task(execute(*argv, timeout_s=None, error=program_error))
         try:
             with closing(MariadbSession(server.settings, None)) as session:

@@ -195,3 +195,40 @@ def test_crashed_log_continues_only_if_it_equals_the_data(tmp_path, recovered, d
     write_log(tmp_path, 2, GTID)
     binlog.close_if_complete(crashed, recovered)
     assert bool(binlog.locate(tmp_path, name)) == continues
+
+
+def transaction(xid, flags=0):
+    """Return the events of a transaction, without a commit event if `xid` is None."""
+    begin = struct.pack("<IB4xI6x12xB", 0, GTID, 32, flags)
+    return begin if xid is None else begin + struct.pack("<IB4xI6xQ", 0, 16, 27, xid)
+
+
+@pytest.mark.parametrize(
+    ("reported", "recovered", "expected"),
+    [
+        pytest.param(2, 6, 2, id="commits were suspended"),
+        pytest.param(3, 7, 3, id="a schema change follows the copy"),
+        pytest.param(4, 7, 4, id="a schema change precedes the copy"),
+        pytest.param(6, 9, 6, id="an empty CREATE TABLE SELECT precedes the copy"),
+        pytest.param(3, 5, 1, id="the data is older and ends in the previous file"),
+        pytest.param(1, 7, 3, id="the data is newer and ends in the next file"),
+        pytest.param(3, 4, None, id="the logs do not reach back"),
+    ],
+)
+def test_logs_continue_a_backup_after_its_last_commit(tmp_path, reported, recovered, expected):
+    """`reported` and `expected` count the transactions before a position."""
+    logs = {
+        "hamgr-bin.999999": [transaction(5), transaction(6)],
+        "hamgr-bin.1000000": [
+            *(transaction(7), transaction(None, 0x29), transaction(9), transaction(10, 0x28)),
+            *(transaction(11), transaction(256)[:-7]),
+        ],
+    }
+    ends = {}
+    for name, transactions in logs.items():
+        content = b"\xfebin"
+        for each in transactions:
+            content += each
+            ends[len(ends) + 1] = binlog.LogPosition(tmp_path / name, len(content))
+        (tmp_path / name).write_bytes(content)
+    assert binlog.position_of_data(ends[reported], recovered) == ends.get(expected)
