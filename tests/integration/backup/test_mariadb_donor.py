@@ -25,17 +25,19 @@ writer = mariadb_server.writer
 CLIENTS = 4
 ENDLESS_TRANSFER = """#!/bin/sh
 case "$*" in *joiner*) echo ready 127.0.0.1:1 ;; esac
-while kill -0 $PPID; do sleep 1; done
+while [ -e "$0" ]; do sleep 1; done
 """
 
 
 @pytest.fixture(autouse=True)
-def endless_transfer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def endless_transfer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Replace the program for state transfers, so that the donor remains one."""
     script = tmp_path / "wsrep_sst_mariabackup"
     script.write_text(ENDLESS_TRANSFER)
     script.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    yield
+    script.unlink()  # This ends its processes, which outlive the killed servers.
 
 
 @contextmanager
