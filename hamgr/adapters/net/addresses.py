@@ -265,6 +265,13 @@ class KernelAddresses:
         """Make this node ineligible for a group or, with "", eligible again (rule 12.21)."""
         self._reconciler.conditions.set_unreachable(group, reason)
 
+    def request_announcement(self, group: GroupName) -> None:
+        """Ask the holder of a group to announce its VIPs, unless this node uses them."""
+        vip_group = self._groups.get(group)
+        if vip_group is not None and not vip_group.is_in_use:
+            for vip in vip_group.network.vips:
+                self._lan.request_refresh(vip)
+
     def set_excluded(self, reasons: dict[GroupName, str]) -> None:
         """Replace the groups for which its configuration or software makes this node ineligible."""
         self._reconciler.conditions.set_excluded(reasons)

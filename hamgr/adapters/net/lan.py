@@ -217,7 +217,7 @@ class Lan:
         return vip in self._frames
 
     def request_refresh(self, vip: GroupVip) -> None:
-        """Ask the holder of a VIP to announce it, because clients may have learned this node."""
+        """Ask the holder of a VIP to announce it, because clients may use another MAC address."""
         if vip in self._frames:
             self._send(vip, refresh_request(self._frames[vip].probe))
 

@@ -43,6 +43,9 @@ class ProbeNetwork(Protocol):
     def set_unreachable(self, group: GroupName, reason: str) -> None:
         """Make this node ineligible for a group or, with "", eligible again."""
 
+    def request_announcement(self, group: GroupName) -> None:
+        """Ask the holder of a group to announce its VIPs."""
+
 
 class Duty(NamedTuple):
     """A target that this node probes while its group stays where it is."""
@@ -211,6 +214,10 @@ class Prober:
             return
         if result.failures >= duty.target.fall and not answer.is_skipped:
             log.info("the probe %s passes again", duty.target.name)
+        # Have the holder announce a VIP that answers again. If it has moved meanwhile, the
+        # announcements were lost too, and clients would still use the former holder's MAC address.
+        if result.failures and duty.target.kind in _VIP_KINDS and not answer.is_skipped:
+            self._network.request_announcement(duty.target.group)
         result.failures = 0
         result.failing_since = None
         result.passed_at = None if answer.is_skipped else result.at

@@ -1,10 +1,12 @@
 """Peers probe the VIPs on a network without heartbeats, and a group moves once if they fail."""
 
+import json
 import time
 from contextlib import contextmanager
 
 import pytest
 
+from hamgr.adapters.net.timers import INITIAL_INTERVALS_S, PERIODIC_INTERVAL_S
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 from tests.lab.spec import CLIENT
 
@@ -12,11 +14,12 @@ pytestmark = pytest.mark.nightly
 
 
 VIP = "10.88.0.100"
+VIP6 = "fd88::100"
 MOVE_AFTER_S = 5
 GROUPS = f"""
 [group.app]
 nodes = ["n1", "n2", "n3"]
-vips = ["{VIP}/24", "fd88::100/64"]
+vips = ["{VIP}/24", "{VIP6}/64"]
 """
 
 
@@ -26,6 +29,8 @@ def shared():
         for number, host in enumerate((*lab.nodes, CLIENT), 1):
             script = (
                 "sysctl -qw net.ipv4.conf.all.arp_ignore=1;"
+                # Keep the VIP out of the kernel's own ARP requests, which would also announce it.
+                "sysctl -qw net.ipv4.conf.all.arp_announce=2;"
                 "ip link add lan link ring1 up type macvlan mode bridge;"
                 f"ip address add 10.88.0.{number}/24 dev lan;"
                 f"ip address add fd88::{number}/64 dev lan nodad"
@@ -100,3 +105,31 @@ def test_group_stays_if_one_move_does_not_help(lab):
             assert active_nodes(lab, "app") == new
             time.sleep(0.5)
         assert all("vip_unreachable" in codes(lab, node) for node in lab.nodes)
+
+
+@pytest.mark.parametrize(
+    ("vip", "sender"),
+    [
+        pytest.param(VIP, "arp saddr ip", marks=pytest.mark.affected),
+        (VIP6, "ip6 saddr"),
+    ],
+)
+def test_client_learns_of_a_move_whose_announcements_were_lost(lab, vip, sender):
+    """A router that keeps the former holder's MAC address would cut the users off."""
+
+    def learned():
+        [entry] = json.loads(lab.output(CLIENT, ["ip", "-j", "neighbor", "show", vip]))
+        return entry["lladdr"]
+
+    def mac(node):
+        [link] = json.loads(lab.output(node, ["ip", "-j", "link", "show", "lan"]))
+        return link["address"]
+
+    [old] = active_nodes(lab, "app")
+    lab.output(CLIENT, f"ip neighbor replace {vip} dev lan lladdr {mac(old)} nud stale".split())
+    with dropped(lab, [*lab.nodes, CLIENT], f"{sender} {vip}"):
+        [new] = wait_moved(lab, [old])
+        time.sleep(sum(INITIAL_INTERVALS_S) + 1)
+        wait_until(lambda: "vip_unreachable" in codes(lab, new), "the report")
+        assert learned() == mac(old)
+    wait_until(lambda: learned() == mac(new), "the announcement", PERIODIC_INTERVAL_S / 2)
