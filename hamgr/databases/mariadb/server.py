@@ -734,10 +734,11 @@ class MariadbServer(SelfElectingServer):
         self.lock_wait.observe(threads, member.committed)
         slow = ((e.id, e.statement) for e in threads if e.seconds >= schema_change.WAIT_S)
         details = schema_change_details(slow)
-        if details and self.lock_wait.session:
-            details[WARNING] = (
-                f"clients wait for the schema change in session {self.lock_wait.session}, which "
-                "waits for a table lock; end the session that has run LOCK TABLES, or hamgr kills "
-                "the server after commit_timeout, except in maintenance"
+        waiting = next((each for each in threads if each.id == self.lock_wait.session), None)
+        if details and waiting:
+            remedy = (
+                "it waits for a table lock, so end the session that has run LOCK TABLES, or hamgr "
+                "kills the server after commit_timeout, except in maintenance"
             )
+            details[WARNING] = schema_change.describe(waiting.id, waiting.statement, remedy)
         return details
