@@ -32,15 +32,19 @@ def connect():
     client.start(120)
     return client
 
-sockets = subprocess.check_output(["ss", "-Htn", "sport = :2888"], text=True)
-followers = re.findall(r":2888\\s+\\S+:(\\d+)", sockets)
+def follower_ports():
+    sockets = subprocess.check_output(["ss", "-Htn", "state", "established", "sport = :2888"])
+    return re.findall(r":2888\\s+\\S+:(\\d+)", sockets.decode())
+
+followers = follower_ports()
 if len(followers) == 2:
     client = connect()
     client.ensure_path("/test")
     nft("add table inet test; add chain inet test out { type filter hook output priority 0; }")
-    for port in followers:
-        time.sleep(0.6)
-        nft(f"add rule inet test out tcp dport {port} drop")
+    nft(f"add rule inet test out tcp dport {followers[0]} drop")
+    while followers[0] in follower_ports():
+        time.sleep(0.02)
+    nft(f"add rule inet test out tcp dport {followers[1]} drop")
     for _ in range(10):
         client.set_async("/test", b"open")
     time.sleep(4)
@@ -48,7 +52,11 @@ if len(followers) == 2:
     connect().set("/test", b"committed")
 os._exit(0)
 """
-"""On the leader, makes the followers rejoin in turn while transactions are open, and writes."""
+"""On the leader, makes the followers rejoin in turn while transactions are open, and writes.
+
+The second follower is cut off only when the first has timed out. The first thus has the whole of
+`syncLimit` to rejoin. If it is late, a new election commits the transactions, and nothing stalls.
+"""
 
 
 def invocation(node: Node) -> str:
