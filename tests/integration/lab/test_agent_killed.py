@@ -93,8 +93,10 @@ def stall(lab: Lab, node: str, action: str, service: str) -> None:
     """Make a service action hang on a node."""
     gate = node_dir(lab, node) / f"{service}.gate"
     if service in AGENTS:
-        gate.unlink(missing_ok=True)
-        os.mkfifo(gate)
+        # Replace the file in one step, because each monitor action creates it if it is absent.
+        fifo = gate.with_suffix(".fifo")
+        os.mkfifo(fifo)
+        fifo.replace(gate)
     elif service == "cache":
         break_unit(lab, node, action, HANGS)
     else:
