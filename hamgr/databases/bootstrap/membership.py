@@ -155,6 +155,8 @@ class BootstrapObservation(Struct, frozen=True, kw_only=True, array_like=True):
     """The data is marked as restored and not yet copied, so it must get no commit (M29)."""
     stop_progress: int = 0
     """Changes whenever a shutdown of the server advances (M26)."""
+    lists_evicted: bool = False
+    """The server remembers an eviction, which the arbitrator then does too (M19)."""
 
 
 class BootstrapReport(Struct, frozen=True, kw_only=True, array_like=True):

@@ -76,12 +76,19 @@ class Arbitrator:
         pids: list[int] = []
         task = asyncio.create_task(_run(config, cluster, pids.append))
         included_at = time.monotonic()
+        knows_eviction = False
         try:
             while _inputs(self._config()) == _inputs(config):
                 await asyncio.wait([task], timeout=_POLL_S)
                 if task.done():
                     return task.result()
                 members = self._working()
+                # Only a restart empties garbd's list of evicted members. With an entry that the
+                # members have forgotten, it could abort when one of them fails (rule M19).
+                if any(member.lists_evicted for member in members):
+                    knows_eviction = True
+                elif knows_eviction and _is_complete(members, config):
+                    return None
                 # Members without a quorum need this process to form their component again.
                 if not members or any(member.has_arbitrator for member in members):
                     included_at = time.monotonic()
@@ -96,6 +103,12 @@ class Arbitrator:
                 await asyncio.wait([task], timeout=_STOP_S)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
+
+
+def _is_complete(members: list[BootstrapObservation], config: Configure) -> bool:
+    """Return whether all members work in one component, so that they need no further vote."""
+    count = len(config.policy.members)
+    return len(members) == count and all(len(each.component) == count for each in members)
 
 
 def _inputs(config: Configure) -> object:

@@ -286,6 +286,7 @@ class MariadbServer(SelfElectingServer):
             purged=purged.transactions,
             client_settings=self._client_settings,
             awaits_copy=self.awaits_copy(),
+            lists_evicted=member.lists_evicted,
         )
         if self.is_stalled or (self.role.is_blocked and not is_writer):
             problem = "applying has stalled; check the node's disk, table locks and schema changes"

@@ -24,7 +24,7 @@ _STATUS = (
     *("wsrep_cluster_state_uuid", "wsrep_cluster_status", "wsrep_gcomm_uuid", "wsrep_ready"),
     *("wsrep_last_committed", "wsrep_local_commits", "wsrep_local_recv_queue"),
     *("wsrep_local_state", "wsrep_flow_control_requested", "wsrep_cluster_weight"),
-    "wsrep_local_cached_downto",
+    *("wsrep_local_cached_downto", "wsrep_evs_evict_list"),
 )
 _VIEW = "SELECT cluster_status, cluster_conf_id FROM information_schema.wsrep_status"
 _MEMBERS = "SELECT uuid, name FROM information_schema.wsrep_membership"
@@ -72,6 +72,8 @@ class GaleraState(NamedTuple):
     """The server receives missed transactions. It reports no quorum until it has them."""
     holds_back: bool = False
     """The server's queue is so long that flow control stops the writer."""
+    lists_evicted: bool = False
+    """The server remembers an evicted member, and refuses its connections."""
     component: dict[str, str] = {}
     """The names, by UUID, of the members of the primary component."""
     view: int = -1
@@ -147,6 +149,7 @@ def _status(session: MariadbSession, *, replicates: bool) -> GaleraState:
         is_ready=has_quorum and status.get("wsrep_ready") == "ON",
         is_joining=status.get("wsrep_local_state") == _JOINING,
         holds_back=status.get("wsrep_flow_control_requested") == "true",
+        lists_evicted=bool(status.get("wsrep_evs_evict_list")),
     )
 
 

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_EVICTION_KEPT_S = 5.0
+"""In this time, an evicted server tries to reconnect, is refused, and gives up."""
+
 
 class MariadbHandler(SelfElectingHandler):
     """Serves the requests of one service."""
@@ -67,6 +70,9 @@ class GaleraRuntime(SelfElectingRuntime):
         def stops_writer() -> bool:
             return server.is_stalled and server.state.holds_back
 
+        def lists_evicted() -> bool:
+            return server.state.lists_evicted
+
         def has_wrong_timeout() -> bool:
             return not self._member.report.action and server.suspicion.is_due(server.state)
 
@@ -81,6 +87,7 @@ class GaleraRuntime(SelfElectingRuntime):
 
         server.role.is_reporting = lambda node: node in self._reporting
         self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
+        self._spawn(self._correct(lists_evicted, server.role.forget_evictions, _EVICTION_KEPT_S))
         self._spawn(self._correct(stops_writer, server.role.unblock_applier))
         self._spawn(self._correct(has_lock_wait_expired, end_lock_wait))
         self._spawn(self._correct(has_wrong_timeout, lambda: server.suspicion.adjust(server.state)))
@@ -108,7 +115,9 @@ class GaleraRuntime(SelfElectingRuntime):
             server.role.reported(report.node, report.server)
         super()._on_report(report, before, key)
 
-    async def _correct(self, is_due: Callable[[], bool], correct: Callable[[], None]) -> None:
+    async def _correct(
+        self, is_due: Callable[[], bool], correct: Callable[[], None], delay_s: float = 0.0
+    ) -> None:
         """Call a blocking function after each observation that needs it, except in maintenance."""
         member = self._member
         logged = ""
@@ -118,6 +127,10 @@ class GaleraRuntime(SelfElectingRuntime):
 
         while True:
             await self._until(lambda: (may_correct() and is_due()) or None)
+            if delay_s:
+                await asyncio.sleep(delay_s)
+                if not (may_correct() and is_due()):
+                    continue
             try:
                 await run_blocking(correct)
                 logged = ""

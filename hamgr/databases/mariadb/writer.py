@@ -123,6 +123,16 @@ class WriterRole:
                 log.warning("ending the replica's sessions, because a lock holds back the writer")
                 self._disconnect(only_remote=False)
 
+    def forget_evictions(self) -> None:
+        """Empty Galera's list of evicted members (rule M19).
+
+        Galera would keep an entry for a day, and a member that joins later does not get it. If a
+        node then fails, Galera can abort on a member that has the entry ("not found from known
+        map"), which leaves the last member without a quorum.
+        """
+        with self._lock:
+            state.set_provider_option(self._local, "evs.evict=")
+
     def _try_to_take(self, seen: GaleraState) -> bool:
         if not seen.is_ready:
             raise ServerError("the member is not in a primary component")

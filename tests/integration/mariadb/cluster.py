@@ -65,6 +65,13 @@ class Galera(SharedCluster, Mariadb):
         for node in self.members:
             wait_for(lambda: self.galera(node, "cluster_weight") == "3", "all votes")  # noqa: B023
 
+    def wait_evictions_forgotten(self) -> None:
+        """Galera aborts in some failovers if only some members list an evicted server."""
+        wait_for(
+            lambda: not any(self.galera(node, "evs_evict_list") for node in self.members),
+            "all members to forget the eviction",
+        )
+
     @contextmanager
     def without_hamgr(self, node: Node) -> Iterator[None]:
         """Kill a node's agent and worker, so that nothing supervises its server."""

@@ -39,6 +39,23 @@ def test_unsupervised_former_writer_does_not_rejoin_writable(cluster: Arbitrated
         cluster.assert_nothing_lost()
 
 
+def test_eviction_is_forgotten_before_the_next_failover(cluster: Arbitrated):
+    cluster.wait_healthy()
+    former, witness = cluster.holder(), cluster.nodes[2]
+    before = witness.processes("^garbd ")
+    with cluster.without_hamgr(former):
+        writer = cluster.holder(other_than=former)
+        cluster.wait_written()
+    # The arbitrator cannot be asked for its list, but passes it on at each change of the members.
+    wait_for(lambda: witness.processes("^garbd ") not in ([], before), "a new arbitrator")
+    cluster.assert_recovered()
+    cluster.wait_healthy()
+    cluster.wait_evictions_forgotten()
+    writer.power_off()
+    cluster.assert_nothing_lost()
+    assert not cluster.galera(former, "evs_evict_list")
+
+
 def test_writer_in_maintenance_continues_after_a_partition(cluster: Arbitrated):
     cluster.wait_healthy()
     writer, [replica] = cluster.holder(), cluster.replicas()

@@ -171,6 +171,8 @@ def test_writer_that_hamgr_has_left_running_is_evicted(cluster: Galera):
     with cluster.without_hamgr(former):
         cluster.holder(other_than=former)
         cluster.assert_nothing_lost()
+    cluster.assert_recovered()
+    cluster.wait_evictions_forgotten()
 
 
 def test_member_gets_the_vip_only_with_all_commits(cluster: Galera):
