@@ -522,6 +522,14 @@ class FailureDetector:
         peer = self.peers.get(node)
         return peer.heartbeat if peer is not None and self.is_reachable(node, now) else None
 
+    def has_all_reports(self, node: NodeName) -> bool:
+        """Return whether a node is this node, or no fragment of its newest heartbeat is missing.
+
+        Otherwise the group reports in that heartbeat may be older than its other fields.
+        """
+        peer = self.peers.get(node)
+        return node == self.node or (peer is not None and peer.reassembler.is_complete)
+
     def reachable_heartbeats(self, now: Instant) -> list[Heartbeat]:
         """Return the newest heartbeat of each reachable peer."""
         return [

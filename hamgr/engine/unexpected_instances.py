@@ -12,8 +12,9 @@ def stray_nodes(
 ) -> dict[NodeName, LeaseId]:
     """Return the unfenced nodes with a stray instance, and their lease IDs.
 
-    A reachable node's report counts. For any other node, the plan counts, or a failed stop that has
-    not reached the plan. This node is considered only if its heartbeat `own` is given.
+    A reachable node's report of an instance counts. So does the plan, or a failed stop that has not
+    reached the plan, until a heartbeat disproves it (rule 31.8). This node is considered only if
+    its heartbeat `own` is given.
     """
     spec = view.spec.group(group)
     if spec is None or not any(spec.needs_confirmed_stop(each) for each in spec.services):
@@ -22,22 +23,20 @@ def stray_nodes(
     nodes = {node: recorded[node] for node in spec.nodes if node in recorded and node != view.node}
     for node in spec.nodes:
         heartbeat = own if node == view.node else view.detector.last_heartbeat(node, now)
-        if heartbeat is None:
-            if lease_id := _unrecorded_stray(group, node, view, now):
-                nodes.setdefault(node, lease_id)
-            continue
-        report = heartbeat.report(group)
-        if report is not None and report.stray >= at_least:
+        report = heartbeat.report(group) if heartbeat is not None else None
+        if heartbeat is not None and report is not None and report.stray >= at_least:
             nodes[node] = heartbeat.lease_id
-        else:
+        elif heartbeat is not None and (heartbeat is own or view.reports_all_strays(node, now)):
             nodes.pop(node, None)
+        elif lease_id := _unrecorded_stray(group, node, view, now):
+            nodes.setdefault(node, lease_id)
     return {node: lease for node, lease in nodes.items() if not view.is_fenced(node, lease)}
 
 
 def _unrecorded_stray(
     group: GroupName, node: NodeName, view: ClusterView, now: Instant
 ) -> LeaseId | None:
-    """Return an unreachable node's lease ID if it told this node or a peer of a failed stop."""
+    """Return a node's lease ID if it told this node or a peer of a failed stop."""
     peer = view.detector.peers.get(node)
     if peer is None:
         return None

@@ -119,6 +119,8 @@ class ClusterView:
         """Each node's last lease ID that was recorded as dead, and when that was first read."""
         self.unrecorded_strays: dict[tuple[GroupName, NodeName], LeaseId] = {}
         """The failed stops of stray instances that peers have reported and the plan lacks."""
+        self._strays_read_at: Instant = now
+        """When this node last read a plan that records a stray instance."""
         self._acks_known_since: Instant = now
         """Since when no replaced machine can have received a majority of acks (rule 26.7)."""
 
@@ -160,7 +162,9 @@ class ClusterView:
         for (group, node), lease_id in tuple(self.unrecorded_strays.items()):
             peer = self.detector.peers.get(node)
             member = self.members.get(node)
-            report = peer.heartbeat.report(group) if peer and peer.heartbeat else None
+            heartbeat = peer.heartbeat if peer is not None else None
+            report = heartbeat.report(group) if heartbeat is not None else None
+            is_reported = report is not None and report.stray >= Stray.UNKNOWN
             # A node is online only if the voters receive its reports. A ZooKeeper lease needs none.
             has_rejoined = (
                 member is not None
@@ -168,13 +172,26 @@ class ClusterView:
                 and member.record.lease_id > lease_id
             )
             if (
-                report is None
-                or report.stray < Stray.UNKNOWN
+                heartbeat is None
+                or (not is_reported and self.detector.has_all_reports(node))
                 or node in self.planned.get(group, UNPLANNED).strays
                 or has_rejoined
                 or is_confirmed_down(node, lease_id, self, done=True)
             ):
                 del self.unrecorded_strays[group, node]
+
+    def reports_all_strays(self, node: NodeName, now: Instant) -> bool:
+        """Return whether a peer has no stray instance but those in its last heartbeat (31.8)."""
+        peer = self.detector.peers[node]
+        echo = peer.echo_for(self.incarnation)
+        # A heartbeat from before the recorded report, or one whose fragment with the group's report
+        # is missing, would let the group start beside the instance. The echo proves the order.
+        return (
+            self.detector.has_all_reports(node)
+            and self.detector.is_fresh(peer, now)
+            and echo is not None
+            and echo.sent > self._strays_read_at
+        )
 
     def _learn_member(self, node: NodeName, record: rec.MemberRecord, now: Instant) -> None:
         joined = JoinedBoot(record.boot, record.incarnation, record.unconfirmed)
@@ -274,6 +291,8 @@ class ClusterView:
 
     def _apply_plan(self, plan: Plan, now: Instant) -> None:
         self.groups.apply_plan(plan)
+        if any(group.strays for group in plan.groups.values()):
+            self._strays_read_at = now
         was_voter = self.is_voter
         if plan.revision >= self.records.revision:
             self.voters = plan.voters

@@ -98,9 +98,16 @@ class Draft:
         return report is not None and report.waiting
 
     def has_read(self, node: NodeName) -> bool:
-        """Return whether the node reports having read the plan now in ZooKeeper."""
+        """Return whether the node reports having read the plan now in ZooKeeper.
+
+        Its group reports then show its reaction to that plan (rule 31.8).
+        """
         heartbeat = self.heartbeat_of(node)
-        return heartbeat is not None and heartbeat.revision >= self.view.records.revision
+        return (
+            heartbeat is not None
+            and heartbeat.revision >= self.view.records.revision
+            and self.view.detector.has_all_reports(node)
+        )
 
     def wake_at(self, at: Instant) -> None:
         """Request another planning step no later than the given time."""
