@@ -26,7 +26,7 @@ SECONDS = {
     "import": 5,
     "install": 240,
     "lab": 300,
-    "mariadb": 150,
+    "mariadb": 180,
     "mongodb": 200,
     "monitoring": 100,
     "mysql": 240,

@@ -39,6 +39,7 @@ def test_unsupervised_former_writer_does_not_rejoin_writable(cluster: Arbitrated
         cluster.assert_nothing_lost()
 
 
+@pytest.mark.affected
 def test_eviction_is_forgotten_before_the_next_failover(cluster: Arbitrated):
     cluster.wait_healthy()
     former, witness = cluster.holder(), cluster.nodes[2]
