@@ -818,20 +818,22 @@ INCIDENTS: dict[str, Incident] = {
         ),
         groups=("units",),
     ),
-    # The same, but the node with that instance becomes unreachable first.
+    # The same, but the node with that instance becomes unreachable first. Both agents that have
+    # its report restart, so that only the plan remembers the instance.
     "stray-instance-is-partitioned": Incident(
         (
             BIND_ROLES,
             Step(5, "stop_fails", VOTER, "", 5000, 1),
             Step(10, "manual_start", VOTER, "", 5000),
             Step(1000, "isolate", VOTER, "", 3000),
+            Step(2000, "restart_agent", SUCCESSOR),
             Step(2000, "restart_agent", HOLDER),
             Step(5000, "bind_roles"),
         ),
         groups=("units",),
         inside=False,
     ),
-    # The same, but the leader cannot write the plan until that node is unreachable.
+    # The leader cannot write the plan until the node with that instance is unreachable.
     "stray-instance-is-partitioned-unrecorded": Incident(
         (
             BIND_ROLES,

@@ -74,7 +74,6 @@ QUICK = (
 )
 """The mutants that are detected within about ten runs."""
 FIRST_SEEDS = {
-    "stray-instance-not-recorded": 4,
     "rejoined-nodes-fence-at-once": 2,
     "unseen-peer-never-suspected": 1,
     "fences-without-lease": 8,
