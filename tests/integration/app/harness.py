@@ -20,7 +20,7 @@ from tests.integration.app import users
 from tests.integration.app.products import PRODUCTS, Product
 from tests.integration.app.users import Browser, Session, Staff
 from tests.integration.install.cluster import Cluster, status
-from tests.integration.install.nodes import STORAGE, Node, Site, fresh_nodes, wait_for
+from tests.integration.install.nodes import PACKAGE_S, STORAGE, Node, Site, fresh_nodes, wait_for
 from tests.soak import health
 
 KEPT_SITE = os.environ.get("HAMGR_SITE", "")
@@ -170,7 +170,8 @@ class AppCluster(Cluster):
         """Install the software on a fresh node."""
         # The flush below makes it unnecessary that dpkg flushes each file.
         node.run(
-            "apt-get update -qq; apt-get install -y -o Dpkg::Options::=--force-unsafe-io hamgr"
+            "apt-get update -qq; apt-get install -y -o Dpkg::Options::=--force-unsafe-io hamgr",
+            PACKAGE_S,
         )
         self.app.product.install_software(node)
         node.flush()  # Whatever hamgr writes from now on, it must flush itself.

@@ -17,7 +17,7 @@ from tests.integration.app.harness import (
 from tests.integration.app.products import PRODUCTS
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, Cluster
-from tests.integration.install.nodes import STORAGE, Node, wait_for
+from tests.integration.install.nodes import PACKAGE_S, STORAGE, Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
@@ -138,7 +138,7 @@ def test_backups_of_a_survivor_recover_the_site_on_one_machine(app: App):
 def test_plain_vip_after_a_power_cut_during_the_command():
     with nodes_for(PRODUCTS["notes"]) as site:
         survivor, *lost = site.nodes
-        site.each(lambda node: node.run("apt-get update -qq; apt-get install -y hamgr"))
+        site.each(lambda node: node.run("apt-get update -qq; apt-get install -y hamgr", PACKAGE_S))
         nodes = " ".join(f"--node {node}={node.address}" for node in site.nodes)
         survivor.run(f"hamgr init {nodes} --vip {VIP}/24 --ssh --timing {TIMING}", INSTALL_S)
         survivor.run("hamgr status --wait 200", INSTALL_S)

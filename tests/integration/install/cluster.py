@@ -13,7 +13,7 @@ from typing import Any
 
 from hamgr.model.codec import fingerprint
 from tests.integration.install import application
-from tests.integration.install.nodes import Node, Site, wait_for
+from tests.integration.install.nodes import PACKAGE_S, Node, Site, wait_for
 from tests.lab import netns
 
 VIP = application.ADDRESS[0]
@@ -35,7 +35,7 @@ def install_package(node: Node) -> None:
     """Install hamgr from the site's repository, and the test application as app.service."""
     node.write("/usr/local/lib/application.py", Path(application.__file__).read_text())
     node.write("/etc/systemd/system/app.service", APPLICATION_UNIT)
-    node.run("apt-get update -qq; apt-get install -y hamgr")
+    node.run("apt-get update -qq; apt-get install -y hamgr", PACKAGE_S)
 
 
 def status(node: Node) -> dict[str, Any]:

@@ -43,6 +43,8 @@ REPOSITORY = Path("/srv/repository")
 STORAGE = Path("/srv/storage")
 """A directory that all nodes can write to, like that of a file server. It is kept in memory."""
 TIMEOUT_S = 180.0
+PACKAGE_S = 600.0
+"""The limit for installing hamgr. Beside another suite, three nodes have needed over 180 s."""
 
 _ENVIRONMENT = (
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",

@@ -6,9 +6,9 @@ import pytest
 
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, Cluster, status
-from tests.integration.install.nodes import fresh_nodes, wait_for
+from tests.integration.install.nodes import PACKAGE_S, fresh_nodes, wait_for
 
-pytestmark = [pytest.mark.affected, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.affected, pytest.mark.timeout(1500)]
 
 ABOUT_THE_MACHINE = {"rings", "watchdog", "clock rate", "latency", "real time"}
 """Checks of `hamgr doctor` that report on the hardware, the load, or a container's memory limit."""
@@ -48,7 +48,7 @@ def test_guide_leads_to_a_failover():
                     n2.run(command.text)
                     cluster.holder(other_than=n2)
                 else:
-                    site.each(lambda node: node.run(command.text), nodes)  # noqa: B023
+                    site.each(lambda node: node.run(command.text, PACKAGE_S), nodes)  # noqa: B023
         assert cluster.holder() != n2
         n2.run(f"ping -c 1 -w 30 {VIP}")
         for node in site.nodes:
