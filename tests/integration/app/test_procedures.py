@@ -94,8 +94,8 @@ def test_restore_returns_records_and_files(app: App) -> None:
 
 def test_upgrade_with_a_migration_loses_nothing(app: App) -> None:
     versions = Versions(app)
+    app.log_in().write("before-upgrade")
     with app.judged() as staff:
-        staff.sessions[0].write("before-upgrade")
         upgrade(app.cluster.site.nodes[0], versions.by_setting)
     assert_only_maintenance(staff)
     versions.assert_serving(versions.new)
